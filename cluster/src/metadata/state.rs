@@ -327,8 +327,8 @@ impl State {
         // What was asked of its former life holds for this one.
         let view = &self.view;
         let drain = view.jobs().draining(node);
-        let drain = drain.or_else(|| view.emptied(node));
-        let drain = drain.or_else(|| view.leaving(node)).map(|job| job.id);
+        let drain = drain.or_else(|| view.leaving(node));
+        let drain = drain.or_else(|| view.emptied(node)).map(|job| job.id);
         let core = &mut self.view.core;
         let (version, since) = (core.version, core.jobs.latest_unix_ms());
         match Arc::make_mut(&mut core.members).start(start, version, (index, since)) {

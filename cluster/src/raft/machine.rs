@@ -9,13 +9,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
 
 use bytes::Bytes;
 use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use super::snapshot::SnapshotFile;
@@ -177,27 +175,30 @@ async fn blocking<T: Send + 'static>(
         .map_err(|error| on_snapshot(&error))
 }
 
-/// How far ahead a snapshot's thread goes, as `nice` counts: it takes a core for a second, and nobody waits for it. It goes no
-/// further behind than others either: it holds a part of the directory now and then, which those who apply wait for.
+/// How far ahead a snapshot's thread may go, as `nice` counts: it takes a core for a second, and nobody waits for it. It steps no
+/// further back: it holds a part of the directory now and then, which those who apply wait for.
 const SNAPSHOT_NICE: i32 = 0;
 
-/// Runs what takes long on a thread of its own, which does not go ahead as those of the pool do where consensus runs.
+/// Runs what takes long no further ahead than ordinary work, though consensus' own threads go ahead.
 async fn unhurried<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StorageError> {
-    let (tell, told) = oneshot::channel();
     let run = move || {
-        if let Err(error) = rustix::process::setpriority_process(None, SNAPSHOT_NICE) {
-            tracing::debug!(%error, "a snapshot is made ahead of other work");
+        let ahead = rustix::process::getpriority_process(None).ok();
+        let ahead = ahead.filter(|nice| *nice < SNAPSHOT_NICE);
+        let go = |nice| {
+            if let Err(error) = rustix::process::setpriority_process(None, nice) {
+                tracing::debug!(%error, nice, "a thread keeps its place among others");
+            }
+        };
+        if ahead.is_some() {
+            go(SNAPSHOT_NICE);
         }
-        // Nobody asks any more when consensus has ended.
-        let _ = tell.send(work());
+        let done = work();
+        ahead.into_iter().for_each(go);
+        done
     };
-    let thread = thread::Builder::new().name("raft-snapshot".into());
-    thread.spawn(run).map_err(|error| on_snapshot(&error))?;
-    let done = told.await.map_err(io::Error::other);
-    done.and_then(|result| result)
-        .map_err(|error| on_snapshot(&error))
+    blocking(run).await
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
