@@ -252,7 +252,7 @@ impl Access {
             Grant {
                 identity: Identity::signer(shown.name),
                 scopes: Arc::new(signer.scopes.clone()),
-                proof: Proof::Signer(shown.name.to_owned()),
+                proof: Proof::Signer(shown.name.to_owned(), signer.print.clone()),
             }
         };
         let now_seconds = registry.now_seconds();
@@ -385,7 +385,7 @@ impl Access {
             return Ok(Grant {
                 identity: Identity::user(&user.name),
                 scopes: Arc::new(user.scopes),
-                proof: Proof::User(user.name),
+                proof: Proof::User(user.name, user.print),
             });
         }
         let Some(jwt) = &proofs.jwt else {

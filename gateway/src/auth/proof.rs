@@ -19,10 +19,10 @@ pub(crate) enum Proof {
     Unending,
     /// The token of this digest, of the cluster or of the token file.
     Token([u8; 32]),
-    /// The password of this user.
-    User(String),
-    /// The secret of this signer.
-    Signer(String),
+    /// The password of this user, and the digest of the user's line in its file.
+    User(String, String),
+    /// The secret of this signer, and the digest of the signer's line in its file.
+    Signer(String, String),
 }
 
 impl Access {
@@ -42,14 +42,16 @@ impl Access {
         let scopes: Option<Arc<Scopes>> = match proof {
             Proof::Unending => return Ok(()),
             Proof::Token(digest) => Some(self.listed(proofs, *digest)?.scopes),
-            Proof::User(name) => {
+            Proof::User(name, print) => {
                 let users = proofs.users.as_ref().map(|users| users.now());
                 let user = users.as_ref().and_then(|users| users.find(name));
+                let user = user.filter(|user| user.print == *print);
                 user.map(|user| user.scopes.clone().into())
             }
-            Proof::Signer(name) => {
+            Proof::Signer(name, print) => {
                 let signers = proofs.signers.as_ref().map(|signers| signers.now());
                 let signer = signers.as_ref().and_then(|signers| signers.find(name));
+                let signer = signer.filter(|signer| signer.print == *print);
                 signer.map(|signer| signer.scopes.clone().into())
             }
         };

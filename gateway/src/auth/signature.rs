@@ -46,6 +46,8 @@ pub(crate) struct Signers(BTreeMap<String, Signer>);
 
 pub(super) struct Signer {
     pub(super) scopes: Scopes,
+    /// The digest of its line: another secret is another proof.
+    pub(super) print: String,
     key: hmac::Key,
 }
 
@@ -142,7 +144,8 @@ impl Signer {
             return Err("the secret has fewer than 32 characters");
         }
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
-        Ok(((*name).to_owned(), Self { scopes, key }))
+        let print = blake3::hash(line.as_bytes()).to_hex().to_string();
+        Ok(((*name).to_owned(), Self { scopes, print, key }))
     }
 
     /// Whether the secret signed exactly this request. Takes the same time wherever a wrong signature differs.

@@ -338,8 +338,12 @@ fn what_goes_on_after_a_request_is_held_to_what_its_proof_allows_then() {
     check(&token("revoked"), "alpha", Err("token_unknown"));
     check(&token("unsure"), "alpha", Err("token_unsure"));
     let gone = Err("token_unknown");
-    check(&Proof::User("ana".to_owned()), "alpha", gone);
-    check(&Proof::Signer("robot".to_owned()), "alpha", gone);
+    check(&Proof::User("ana".to_owned(), String::new()), "alpha", gone);
+    check(
+        &Proof::Signer("robot".to_owned(), String::new()),
+        "alpha",
+        gone,
+    );
     check(&Proof::Unending, "alpha", Ok(()));
     let open = access(false).check_again(&token("revoked"), "alpha", Verb::Write);
     assert!(open.is_ok(), "nobody has to prove anything");

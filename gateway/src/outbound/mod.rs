@@ -87,7 +87,7 @@ impl Outbound {
             })
     }
 
-    /// The target that a URL of somebody else's lies in, and the URL's place below it. The longest one where several do: a part that is the
+    /// The target that a URL of somebody else's lies in, and the URL's place below it. The longest one where several do, and of equals one that callers may name: a part that is the
     /// node's own business stays so inside a target that callers may name.
     ///
     /// # Errors
@@ -97,7 +97,7 @@ impl Outbound {
         let below = parsed.and_then(|url| {
             let places = self.targets.values();
             let places = places.filter_map(|target| Some((target, target.place_of(&url)?)));
-            places.min_by_key(|(_, place)| place.len())
+            places.min_by_key(|(target, place)| (place.len(), !target.is_system()))
         });
         below
             .filter(|(target, _)| target.is_system())

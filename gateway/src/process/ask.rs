@@ -95,7 +95,10 @@ impl Journey {
         });
         let answer = answer.await?;
         let computed = answer.prompt_tokens.saturating_sub(answer.reused_tokens);
-        bill.tokens = u64::from(computed) + u64::from(answer.completion_tokens);
+        // A server that tells none leaves the estimate standing.
+        if answer.prompt_tokens > 0 {
+            bill.tokens = u64::from(computed) + u64::from(answer.completion_tokens);
+        }
         let answered_us = elapsed_us(&self.stopwatch);
         let first_token_us = first_token_us.unwrap_or(answered_us);
         permit.done(&Spent {
