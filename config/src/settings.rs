@@ -240,7 +240,9 @@ pub struct ModelSettings {
 /// Where the weights come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ModelSource {
-    /// The built-in reference model, made from a seed; its text has no meaning.
+    /// The small model inside the binary, which continues English text byte by byte.
+    BuiltIn,
+    /// The reference model, made from a seed; its text has no meaning.
     Reference {
         /// Equal seeds make equal weights.
         seed: u64,
@@ -408,7 +410,7 @@ impl Default for CacheSettings {
 impl Default for ModelSettings {
     fn default() -> Self {
         Self {
-            source: ModelSource::Reference { seed: 0 },
+            source: ModelSource::BuiltIn,
             name: None,
             kv_dtype: KvDtype::F32,
             context_tokens_max: None,

@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ..EngineOptions::default()
         };
         let started = Instant::now();
-        let engine = Engine::load(&ModelSource::Reference { seed: 0 }, &options)?;
+        let engine = Engine::load(&ModelSource::BuiltIn, &options)?;
         let load_ms = started.elapsed().as_secs_f64() * 1e3;
         println!(
             "block_tokens {block_tokens}: {} parameters, {} threads, load {load_ms:.0} ms",

@@ -9,7 +9,7 @@ use crate::config::DecoderConfig;
 use crate::decoder::{Decoder, KvGeometry};
 use crate::generation::{BeginError, ComputeError, Generation};
 use crate::info::ModelInfo;
-use crate::load::{LoadError, Loaded, ReferenceConfig, load_folder, load_reference};
+use crate::load::{LoadError, Loaded, ReferenceConfig, load_built_in, load_folder, load_reference};
 use crate::options::{EngineOptions, ModelSource, SamplingOptions};
 use crate::text::{ChatError, ChatMessage, ChatOptions, Text, TokenizeError};
 
@@ -52,6 +52,7 @@ impl Engine {
     /// [`LoadError`] names the file, field, tensor or option that is wrong.
     pub fn load(source: &ModelSource, options: &EngineOptions) -> Result<Self, LoadError> {
         match source {
+            ModelSource::BuiltIn => Self::start(options, load_built_in),
             ModelSource::Reference { seed } => {
                 Self::load_reference(&ReferenceConfig::standard(*seed), options)
             }
@@ -161,7 +162,7 @@ impl Engine {
         self.shared.text.decode(tokens)
     }
 
-    /// A conversation as text: by the model's own chat template, or, for the reference model, each message
+    /// A conversation as text: by the model's own chat template, or, for models of bytes, each message
     /// as `role: content` on a line of its own.
     ///
     /// # Errors

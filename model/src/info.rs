@@ -31,7 +31,7 @@ impl Architecture {
 /// Facts about a loaded model.
 #[derive(Clone, Debug)]
 pub struct ModelInfo {
-    /// The folder's name, or `ultrakv-reference`.
+    /// The folder's name, `ultrakv-austen` or `ultrakv-reference`.
     pub name: String,
     /// Family of the decoder.
     pub architecture: Architecture,

@@ -22,7 +22,7 @@
 //! ```no_run
 //! use ultrakv_model::{Engine, EngineOptions, ModelSource, PrefillStep, SamplingOptions};
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let engine = Engine::load(&ModelSource::Reference { seed: 0 }, &EngineOptions::default())?;
+//! let engine = Engine::load(&ModelSource::BuiltIn, &EngineOptions::default())?;
 //! let prompt = engine.encode("A prefix worth keeping")?;
 //! let mut generation = engine.begin(&prompt, SamplingOptions::default())?;
 //! while let PrefillStep::Chunk { .. } = generation.prefill()? {}
@@ -50,6 +50,6 @@ pub use generation::{
     SealedBlock, Step,
 };
 pub use info::{Architecture, ModelInfo};
-pub use load::{LoadError, ReferenceConfig};
+pub use load::{BUILT_IN_CONFIG, LoadError, ReferenceConfig};
 pub use options::{EngineOptions, ModelSource, SamplingOptions};
 pub use text::{ChatError, ChatMessage, ChatOptions, TokenizeError};

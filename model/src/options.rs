@@ -9,7 +9,9 @@ use ultrakv_cache::Dtype;
 /// Where the model comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModelSource {
-    /// The built-in reference model: seeded random weights and a byte tokenizer. Its text has no
+    /// The small model inside the binary, which continues English text byte by byte.
+    BuiltIn,
+    /// The reference model: seeded random weights and a byte tokenizer. Its text has no
     /// meaning; its arithmetic is that of a real decoder of about 24 million parameters.
     Reference {
         /// Seed of the weights. Equal seeds give equal weights on every machine.

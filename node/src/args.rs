@@ -240,7 +240,7 @@ documented ports, 8000 to 8005, unless one of them is taken. Exit status 1 when 
 or nothing was reused.")]
 pub(crate) struct DemoArguments {
     /// A model folder in the Hugging Face layout, or a model's name on the hub, loaded by each of the four nodes; the built-in
-    /// reference model, whose text has no meaning, without it.
+    /// model, a very small one, without it.
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<PathBuf>,
     /// Show the business services instead of a node's death: their routes, and what the cache saves them.

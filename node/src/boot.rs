@@ -151,6 +151,7 @@ async fn model(settings: &Settings) -> Result<Option<Engine>, Failure> {
 /// Loads the model on a thread that may compute.
 async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
     let source = match &settings.model.source {
+        Source::BuiltIn => ModelSource::BuiltIn,
         Source::Reference { seed } => ModelSource::Reference { seed: *seed },
         Source::Folder(given) => ModelSource::Folder(hub::folder_for_node(given).await?),
     };
@@ -179,9 +180,7 @@ async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
         "the model is loaded"
     );
     if info.reference {
-        tracing::info!(
-            "this is the built-in reference model: real arithmetic, text without meaning"
-        );
+        tracing::info!("this is the seeded reference model: real arithmetic, text without meaning");
     }
     Ok(engine)
 }

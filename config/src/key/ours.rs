@@ -236,16 +236,17 @@ pub(super) const KEYS: &[Key] = &[
             min: 0,
             max: u64::MAX,
         },
-        doc: "The seed of the built-in reference model; not used when model.folder is set.",
+        doc: "For tests: a model of random weights from this seed, whose every answer depends on all of its prompt; not used when model.folder is set.",
         meaning: Meaning::Setting {
             get: |settings| match settings.model.source {
                 ModelSource::Reference { seed } => Value::Count(seed),
-                ModelSource::Folder(_) => Value::Absent,
+                ModelSource::BuiltIn | ModelSource::Folder(_) => Value::Absent,
             },
             set: |settings, value| {
-                let chosen = u64::from_value(value)?;
-                if let ModelSource::Reference { seed } = &mut settings.model.source {
-                    *seed = chosen;
+                if let Some(seed) = Option::from_value(value)?
+                    && !matches!(settings.model.source, ModelSource::Folder(_))
+                {
+                    settings.model.source = ModelSource::Reference { seed };
                 }
                 Some(())
             },
@@ -255,10 +256,10 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         path: "model.folder",
         kind: Kind::Path,
-        doc: "A model folder in the Hugging Face layout, or a model's name on the hub, such as org/name or org/name@revision; the built-in reference model without it.",
+        doc: "A model folder in the Hugging Face layout, or a model's name on the hub, such as org/name or org/name@revision; the built-in model without it.",
         meaning: Meaning::Setting {
             get: |settings| match &settings.model.source {
-                ModelSource::Reference { .. } => Value::Absent,
+                ModelSource::BuiltIn | ModelSource::Reference { .. } => Value::Absent,
                 ModelSource::Folder(folder) => Value::Path(folder.clone()),
             },
             set: |settings, value| {

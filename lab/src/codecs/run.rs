@@ -36,13 +36,21 @@ pub struct CodecsArgs {
     pub dump: Vec<PathBuf>,
     /// A model folder in the Hugging Face layout, or a model's name on the hub (Llama, Mistral, Qwen): measures its own keys and
     /// values too, and how much worse it predicts the rest of a text over blocks that were stored in each rung.
-    #[arg(long, value_name = "MODEL")]
+    #[arg(long, value_name = "MODEL", group = "reader")]
     pub model: Option<PathBuf>,
+    /// The same with the built-in model, which needs no download.
+    #[arg(long, group = "reader")]
+    pub built_in: bool,
     /// The text that the model reads; a story in two languages and a program without it.
-    #[arg(long, value_name = "FILE", requires = "model")]
+    #[arg(long, value_name = "FILE", requires = "reader")]
     pub text: Option<PathBuf>,
     /// Most tokens of the text to read; never more than the model's context.
-    #[arg(long, value_name = "COUNT", requires = "model", default_value_t = 4096)]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        requires = "reader",
+        default_value_t = 4096
+    )]
     pub text_tokens: usize,
     /// Rungs to measure, by name; all by default.
     #[arg(long, value_parser = codec_of)]
@@ -187,17 +195,19 @@ pub fn run(args: &CodecsArgs, progress: &mut dyn FnMut(&str)) -> Result<String, 
 
 /// Has the model read the text; none without a model.
 fn read(args: &CodecsArgs, progress: &mut dyn FnMut(&str)) -> Result<Option<Reading>, CodecsError> {
-    let Some(folder) = &args.model else {
-        return Ok(None);
+    let source = match &args.model {
+        Some(folder) => ModelSource::Folder(folder.clone()),
+        None if args.built_in => ModelSource::BuiltIn,
+        None => return Ok(None),
     };
     let text = text::read(args.text.as_deref())?;
-    progress(&format!("loading {}", folder.display()));
+    progress("loading the model");
     let options = EngineOptions {
         block_tokens: args.block_tokens,
         kv_dtype: args.dtype.dtype(),
         ..EngineOptions::default()
     };
-    let engine = Engine::load(&ModelSource::Folder(folder.clone()), &options)?;
+    let engine = Engine::load(&source, &options)?;
     let limits = ReadLimits {
         tokens: args.text_tokens,
         queries: args.queries,

@@ -23,8 +23,11 @@ const JSON_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads a bounded JSON file.
 pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> Result<T, LoadError> {
-    let bytes = read_bounded(file, JSON_BYTES_MAX)?;
-    serde_json::from_slice(&bytes).map_err(|source| LoadError::BadJson {
+    parse_json(file, &read_bounded(file, JSON_BYTES_MAX)?)
+}
+
+fn parse_json<T: DeserializeOwned>(file: &Path, bytes: &[u8]) -> Result<T, LoadError> {
+    serde_json::from_slice(bytes).map_err(|source| LoadError::BadJson {
         file: file.to_path_buf(),
         source,
     })
@@ -116,7 +119,12 @@ struct Raw {
 impl DecoderConfig {
     /// Reads `config.json`.
     pub(crate) fn read(file: &Path) -> Result<Self, LoadError> {
-        let raw: Raw = read_json(file)?;
+        Self::parse(file, &read_bounded(file, JSON_BYTES_MAX)?)
+    }
+
+    /// The same of its bytes; `file` is what complaints name.
+    pub(crate) fn parse(file: &Path, bytes: &[u8]) -> Result<Self, LoadError> {
+        let raw: Raw = parse_json(file, bytes)?;
         let check = Check {
             file: file.to_path_buf(),
         };

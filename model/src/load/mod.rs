@@ -1,12 +1,15 @@
-//! Getting a model: from a folder, or made from a seed.
+//! Getting a model: from a folder, out of the binary, or made from a seed.
 //!
 //! Responsible for weights and their digest. Must never compute with them.
 
+mod builtin;
 mod error;
 mod folder;
 mod reference;
 mod safetensors;
 
+pub use builtin::BUILT_IN_CONFIG;
+pub(crate) use builtin::load_built_in;
 pub use error::LoadError;
 pub(crate) use folder::load_folder;
 pub use reference::ReferenceConfig;

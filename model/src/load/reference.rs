@@ -45,7 +45,7 @@ pub struct ReferenceConfig {
 }
 
 impl ReferenceConfig {
-    /// The default model: about 24 million parameters.
+    /// What a seed alone makes: about 24 million parameters.
     #[must_use]
     pub fn standard(seed: u64) -> Self {
         Self {

@@ -41,13 +41,7 @@ impl Shards {
         let single = folder.join(files::WEIGHTS);
         let index_file = folder.join(files::WEIGHTS_INDEX);
         if single.exists() {
-            let bytes = read_bounded(&single, SHARD_BYTES_MAX)?;
-            let shards = Self {
-                folder: folder.to_path_buf(),
-                files: vec![(single, bytes)],
-                index: None,
-            };
-            return shards.checked();
+            return Self::single(folder, read_bounded(&single, SHARD_BYTES_MAX)?);
         }
         if !index_file.exists() {
             return Err(LoadError::NoWeights {
@@ -72,6 +66,16 @@ impl Shards {
             folder: folder.to_path_buf(),
             files,
             index: Some(index),
+        }
+        .checked()
+    }
+
+    /// The one weights file of a folder.
+    pub(crate) fn single(folder: &Path, bytes: Vec<u8>) -> Result<Self, LoadError> {
+        Self {
+            folder: folder.to_path_buf(),
+            files: vec![(folder.join(files::WEIGHTS), bytes)],
+            index: None,
         }
         .checked()
     }

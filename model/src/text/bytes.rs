@@ -1,14 +1,14 @@
-//! The reference model's tokens: one a byte, and two marks.
+//! The tokens of the built-in and the reference model: one a byte, and two marks.
 //!
-//! Responsible for keeping what the reference model says valid and printable UTF-8: its logits are
-//! random, so the next byte is chosen only among those that continue a character or begin one that can
+//! Responsible for keeping what they say valid and printable UTF-8: their logits promise no such
+//! thing, so the next byte is chosen only among those that continue a character or begin one that can
 //! still be completed.
 
 use crate::sampling::Mask;
 
 /// Marks the start of a text.
 pub(crate) const START: u32 = 256;
-/// Marks the end of a text. The reference model never chooses it, so its answers have the length asked
+/// Marks the end of a text. It is never chosen, so answers have the length asked
 /// for.
 pub(crate) const END: u32 = 257;
 /// Tokens: 256 bytes and two marks.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::Deserialize;
 use ultrakv_config::{Loaded, ModelSource, Shape};
-use ultrakv_model::ReferenceConfig;
+use ultrakv_model::{BUILT_IN_CONFIG, ReferenceConfig};
 
 use crate::args::PlanArguments;
 use crate::command::block_on;
@@ -50,8 +50,12 @@ pub(super) fn find(arguments: &PlanArguments, loaded: &Loaded) -> Result<Found, 
             (found.shape, found.from)
         }
         // The documented keys never had a number of layers; the table they came with fits a 7B-class model.
-        ModelSource::Reference { .. } if named => (Shape::SEVEN_B, "a 7B-class model".to_owned()),
-        ModelSource::Reference { .. } => (reference(), "the built-in reference model".to_owned()),
+        _ if named => (Shape::SEVEN_B, "a 7B-class model".to_owned()),
+        ModelSource::Reference { .. } => (reference(), "the reference model".to_owned()),
+        ModelSource::BuiltIn => {
+            let found = of_config(BUILT_IN_CONFIG, "the built-in model".to_owned())?;
+            (found.shape, found.from)
+        }
     };
     let folder = matches!(loaded.settings.model.source, ModelSource::Folder(_));
     // A model folder knows its own shape better than the documented keys do; flags are asked for by name.
@@ -98,7 +102,11 @@ fn of_folder(folder: &Path) -> Result<Found, Failure> {
             Failure::new(Status::Failed, format!("{shown}: cannot be read: {error}"))
                 .hint("name a model folder in the Hugging Face layout")
         })?;
-    let config: FolderConfig = serde_json::from_str(&text)
+    of_config(&text, shown)
+}
+
+fn of_config(text: &str, shown: String) -> Result<Found, Failure> {
+    let config: FolderConfig = serde_json::from_str(text)
         .map_err(|error| Failure::new(Status::Failed, format!("{shown}: {error}")))?;
     let heads = u32::from(config.num_attention_heads.max(1));
     let even = u16::try_from(config.hidden_size / heads).unwrap_or(u16::MAX);

@@ -19,7 +19,10 @@ const PROCESS: &str = "/api/v1/kv-cache/process";
 /// The OpenAI-compatible route.
 const CHAT: &str = "/v1/chat/completions";
 /// Tokens of each answer: enough to see it is the same, few enough not to hide the prompt's cost.
-const ANSWER_TOKENS: u32 = 16;
+const ANSWER_TOKENS: u32 = 32;
+/// Answers are drawn from a seed: a small model that always takes its favourite repeats itself, whatever it has read.
+const TEMPERATURE: f64 = 0.6;
+const SEED: u64 = 1;
 
 /// What one request was answered.
 #[derive(Debug, Clone)]
@@ -146,8 +149,7 @@ impl Asker {
 
     /// Has a text continued over the documented route, as a stream.
     pub(super) async fn process(&self, text: &str, caching: Caching<'_>) -> Result<Said, Failure> {
-        let mut body =
-            json!({"text": text, "max_length": ANSWER_TOKENS, "temperature": 0, "stream": true});
+        let mut body = json!({"text": text, "max_length": ANSWER_TOKENS, "temperature": TEMPERATURE, "seed": SEED, "stream": true});
         let stopwatch = self.clock.stopwatch();
         let mut events = self.post(PROCESS, &mut body, caching).await?;
         let mut buffer = Vec::new();
@@ -187,7 +189,7 @@ impl Asker {
             "model": model,
             "messages": [{"role": "system", "content": system}, {"role": "user", "content": user}],
             "max_tokens": ANSWER_TOKENS,
-            "temperature": 0,
+            "temperature": TEMPERATURE, "seed": SEED,
         });
         let answer: Value = self
             .post(CHAT, &mut body, caching)

@@ -17,7 +17,7 @@ use ultrakv_cluster::NodeId;
 use crate::announce::Announcement;
 use crate::exit::{Failure, Status};
 
-/// How long a node may take until it is ready: the reference model is made in a second or two on one core, a small one of some hundred
+/// How long a node may take until it is ready: the built-in model is there within a second, a small one of some hundred
 /// million weights is read in some seconds. A machine that does other things as well takes many times that.
 const READY_WITHIN: Duration = Duration::from_secs(120);
 /// How long it may take to stop before it is killed.

@@ -175,11 +175,6 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// Whether the nodes load a model that was given, whose text is language.
-    pub(super) const fn speaks(&self) -> bool {
-        self.model.is_some()
-    }
-
     /// The nodes, in the order of their start.
     pub(super) fn nodes(&self) -> &[DemoNode] {
         &self.nodes

@@ -21,9 +21,8 @@ pub(super) struct Report {
     complaints: Vec<String>,
     /// The nodes, in the order of their start.
     nodes: Vec<NodeLine>,
-    /// What was answered to "Who are you?"; only with a model that was given, since the built-in one's text has no meaning.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    said: Option<String>,
+    /// What was answered to "Who are you?".
+    said: String,
     /// Prompts sent.
     requests: u64,
     /// Answered with a stored answer.
@@ -94,7 +93,7 @@ impl Report {
             right: complaints.is_empty(),
             complaints,
             nodes: lines(&outcome, layouts, cluster).await?,
-            said: cluster.speaks().then(|| outcome.said.clone()),
+            said: outcome.said.clone(),
             requests: outcome.requests,
             response_hits: outcome.response_hits,
             prefix_hits: outcome.prefix_hits,
@@ -204,9 +203,10 @@ impl Findings for Report {
         output::print_figures(&[], &self.figures())?;
         output::data("")?;
         output::data(&self.kill_line())?;
-        if let Some(said) = &self.said {
-            output::data(&format!("asked {FIRST_QUESTION:?}, it began: {said:?}"))?;
-        }
+        output::data(&format!(
+            "asked {FIRST_QUESTION:?}, it began: {:?}",
+            self.said
+        ))?;
         output::data(if self.right {
             "every answer was right, nothing was lost, and what one node computed was reused by all"
         } else {
@@ -304,7 +304,7 @@ mod tests {
             right: complaints.is_empty(),
             complaints,
             nodes: vec![node],
-            said: Some("A cache.".to_owned()),
+            said: "A cache.".to_owned(),
             requests: 9,
             response_hits: 4,
             prefix_hits: 4,
