@@ -122,6 +122,7 @@ struct Content {
 struct Owned {
     cached: BTreeMap<u64, EntryId>,
     bytes: u64,
+    kept_bytes: u64,
 }
 
 /// All entries of a shard.
@@ -213,7 +214,10 @@ impl Entries {
                 self.cached.insert(place.used, id);
                 owned.cached.insert(place.used, id);
             }
-            EntryClass::Kept => self.kept_bytes += place.bytes(),
+            EntryClass::Kept => {
+                self.kept_bytes += place.bytes();
+                owned.kept_bytes += place.bytes();
+            }
         }
         let content = self.boxes.entry(at).or_default();
         content.keys.insert(Arc::clone(&place.key), id);
@@ -241,7 +245,10 @@ impl Entries {
         let owner = EntryOwner::of(&place.key);
         if let Some(owned) = self.owned.get_mut(&owner) {
             owned.bytes -= place.bytes();
-            owned.cached.remove(&place.used);
+            match place.entry.class {
+                EntryClass::Cached => drop(owned.cached.remove(&place.used)),
+                EntryClass::Kept => owned.kept_bytes -= place.bytes(),
+            }
             if owned.bytes == 0 {
                 self.owned.remove(&owner);
             }
@@ -303,6 +310,11 @@ impl Entries {
     /// What one owner's entries are charged.
     pub(crate) fn bytes_owned(&self, owner: &EntryOwner) -> u64 {
         self.owned.get(owner).map_or(0, |owned| owned.bytes)
+    }
+
+    /// What those of them are charged that are never evicted.
+    pub(crate) fn kept_bytes_owned(&self, owner: &EntryOwner) -> u64 {
+        self.owned.get(owner).map_or(0, |owned| owned.kept_bytes)
     }
 
     /// Keys of a box whose time is over, the longest over first.

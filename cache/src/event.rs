@@ -142,7 +142,7 @@ pub struct ListPage {
 /// Everything that can happen to a shard.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// How many leading blocks of `chain` are here. Answered by `Matched`.
+    /// How many leading blocks of `chain` are here, which is no use of them. Answered by `Matched`.
     Match {
         /// Caller's number.
         ticket: Ticket,
@@ -157,8 +157,8 @@ pub enum Event {
         ticket: Ticket,
         /// Blocks wanted.
         keys: Vec<BlockKey>,
-        /// Lend only the leading run: stop at the first block that is absent.
-        leading_only: bool,
+        /// Whether they are read. Who only holds them for a read to come uses nothing, or policies would count each use twice.
+        is_use: bool,
         /// Term of each block's lease.
         term: Term,
     },

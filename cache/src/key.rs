@@ -17,8 +17,21 @@ use thiserror::Error;
 
 use crate::layout::{BlockLayout, LAYOUT_VERSION};
 
-/// Consecutive blocks of a chain that share one slot, so that neighbours travel together.
+/// Most blocks of a run: consecutive blocks of a chain that share one slot, so that neighbours travel together.
 pub const PLACEMENT_RUN_BLOCKS: usize = 16;
+
+/// Whether the block that has so many before it is the head of a run.
+///
+/// Chains that part within a run put the rest of it on one shard, all of them. They mostly part near the root, where a system prompt
+/// ends, so runs are short there: with runs of 16 throughout, twelve shards hit a quarter of what one of their size together does on
+/// Mooncake's conversation trace.
+pub const fn begins_run(depth: usize) -> bool {
+    match depth {
+        0..=2 => true,
+        3..64 => depth.is_multiple_of(4),
+        _ => depth.is_multiple_of(PLACEMENT_RUN_BLOCKS),
+    }
+}
 
 /// Fixed parts of the key space; the unit of ownership. The same number as in Redis, so that its cluster clients agree.
 pub const SLOT_COUNT: u16 = 16_384;
@@ -240,6 +253,15 @@ pub struct BlockAddress {
 }
 
 impl BlockAddress {
+    /// The address of the block that follows a chain, given from its root.
+    pub const fn after(chain: &[Self], key: BlockKey) -> Self {
+        let run = match chain.last() {
+            Some(parent) if !begins_run(chain.len()) => parent.run,
+            _ => key,
+        };
+        Self { key, run }
+    }
+
     /// The slot of the run, and so of the block.
     pub const fn slot(&self) -> u16 {
         self.run.slot()
@@ -277,17 +299,10 @@ impl KeySpace {
         }
         let mut addresses = Vec::with_capacity(tokens.len() / self.block_tokens);
         let mut bytes = Vec::new();
-        let mut parent: Option<BlockAddress> = None;
-        for (index, block) in tokens.chunks_exact(self.block_tokens).enumerate() {
-            let parent_key = parent.as_ref().map(|parent| &parent.key);
-            let key = self.hash(parent_key, block, &[], &mut bytes);
-            let run = match parent {
-                Some(parent) if index % PLACEMENT_RUN_BLOCKS != 0 => parent.run,
-                _ => key,
-            };
-            let address = BlockAddress { key, run };
-            addresses.push(address);
-            parent = Some(address);
+        for block in tokens.chunks_exact(self.block_tokens) {
+            let parent = addresses.last().map(|parent: &BlockAddress| &parent.key);
+            let key = self.hash(parent, block, &[], &mut bytes);
+            addresses.push(BlockAddress::after(&addresses, key));
         }
         addresses
     }

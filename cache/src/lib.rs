@@ -71,7 +71,7 @@
 //! shard.handle(Event::Commit { ticket: Ticket(2), reservation }, Now(1), &mut effects);
 //! assert_eq!(effects.pop(), Some(Effect::Stored { ticket: Ticket(2) })); // and from here on it is found.
 //!
-//! let get = Event::Get { ticket: Ticket(3), keys: vec![key], leading_only: false, term: Term::Held };
+//! let get = Event::Get { ticket: Ticket(3), keys: vec![key], is_use: true, term: Term::Held };
 //! shard.handle(get, Now(2), &mut effects);
 //! let Some(Effect::Lent { blocks, .. }) = effects.pop() else { unreachable!() };
 //! let lent = blocks[0].as_ref().expect("it was stored");
@@ -116,7 +116,7 @@ pub use event::{
 pub use forest::{BlockId, Forest, Inserted};
 pub use key::{
     BlockAddress, BlockKey, DomainSecret, EffectiveDomain, KeyInputs, KeySpace,
-    PLACEMENT_RUN_BLOCKS, ParseKeyError, SLOT_COUNT, entry_slot, opaque_key,
+    PLACEMENT_RUN_BLOCKS, ParseKeyError, SLOT_COUNT, begins_run, entry_slot, opaque_key,
 };
 pub use layout::{BlockKind, BlockLayout, Dtype, LAYOUT_VERSION};
 pub use policy::{

@@ -155,6 +155,7 @@ impl Prefetcher {
         match event {
             PrefetchEvent::Arrived(arrival) => self.arrived(arrival, now, effects),
             PrefetchEvent::Located { ticket, held } => self.located(ticket, &held, now),
+            PrefetchEvent::Listed { arena, chain } => self.edges.learn(arena, &chain),
             PrefetchEvent::Demanded(demand) => self.demanded(&demand, now, effects),
             PrefetchEvent::Landed {
                 ticket,

@@ -239,17 +239,15 @@ impl Shard {
                 chain,
                 lease,
             } => {
-                self.policy.begin(self.now);
                 effects.push(self.match_chain(ticket, &chain, lease));
             }
             Event::Get {
                 ticket,
                 keys,
-                leading_only,
+                is_use,
                 term,
             } => {
-                self.policy.begin(self.now);
-                let blocks = self.lend(&keys, leading_only, term);
+                let blocks = self.lend(&keys, is_use, term);
                 effects.push(Effect::Lent { ticket, blocks });
             }
             Event::Reserve { ticket, block } => self.reserve(ticket, *block, effects),
@@ -260,7 +258,6 @@ impl Shard {
             Event::Abort { reservation } => self.abort(reservation),
             Event::Release { lease } => self.release(lease),
             Event::Touch { keys } => {
-                self.policy.begin(self.now);
                 self.touch(&keys);
             }
             Event::Expect { keys, ms } => self.expect_use(&keys, ms),

@@ -1,10 +1,10 @@
-//! Responsible for one forest and one policy under a capacity, driven as a shard drives them. It must never know what comes
-//! next.
+//! Responsible for forests and policies under a capacity, driven as shards drive them. It must never know what comes next.
 
 use clap::ValueEnum;
 use ultrakv_cache::policy::{price, victim_sparing};
 use ultrakv_cache::{
-    BlockId, BlockKey, Facts, Forest, Inserted, Newcomer, Now, Policy, PolicyKind, Rank, Setup,
+    BlockAddress, BlockId, BlockKey, Facts, Forest, Inserted, Newcomer, Now, Policy, PolicyKind,
+    Rank, Setup, begins_run,
 };
 
 use crate::trace::{Request, Trace};
@@ -57,22 +57,34 @@ impl Saved {
 /// A cache of blocks that has no bytes.
 #[derive(Debug)]
 pub struct Cache {
-    forest: Forest,
-    policy: Box<dyn Policy>,
-    capacity: usize,
+    shards: Vec<Shard>,
     cost: Cost,
     saved: Saved,
     /// What went, once somebody watches.
     evicted: Option<Vec<BlockKey>>,
 }
 
+/// A part of the cache that decides alone.
+#[derive(Debug)]
+struct Shard {
+    forest: Forest,
+    policy: Box<dyn Policy>,
+    capacity: usize,
+}
+
 impl Cache {
-    /// An empty cache for at most `capacity` blocks.
-    pub fn new(kind: PolicyKind, setup: &Setup, capacity: usize, cost: Cost) -> Self {
-        Self {
+    /// An empty cache for at most `capacity` blocks, in equal parts on so many shards.
+    pub fn new(kind: PolicyKind, setup: &Setup, capacity: usize, shards: u16, cost: Cost) -> Self {
+        let count = usize::from(shards.max(1));
+        let shard = |number: u16| Shard {
             forest: Forest::new(),
-            policy: kind.make(setup),
-            capacity: capacity.max(1),
+            policy: kind.make(&Setup {
+                seed: setup.seed.wrapping_add(number.into()),
+            }),
+            capacity: capacity.max(1).saturating_add(number.into()) / count,
+        };
+        Self {
+            shards: (0..shards.max(1)).map(shard).collect(),
             cost,
             saved: Saved::default(),
             evicted: None,
@@ -84,22 +96,37 @@ impl Cache {
         self.evicted.replace(Vec::new()).unwrap_or_default()
     }
 
-    /// Stores one block that nobody has asked for yet. Answers whether it was admitted.
+    /// Whether a block is there.
+    pub fn holds(&self, address: &BlockAddress) -> bool {
+        self.find(address).is_some()
+    }
+
+    /// Stores one block, where it is worth what has to go for it. Answers whether it is there.
     pub fn bring(
         &mut self,
         trace: &Trace,
-        key: &BlockKey,
+        address: &BlockAddress,
         parent: Option<&BlockKey>,
         depth: usize,
     ) -> bool {
-        let parent = parent.and_then(|parent| self.forest.find(parent));
-        let newcomer = Newcomer {
-            key,
-            parent,
-            is_orphan: depth > 0 && parent.is_none(),
-            facts: self.facts(trace.block_tokens, depth),
+        let (at, facts) = (self.place(address), self.facts(trace.block_tokens, depth));
+        let may_follow_another = self.shards.len() > 1 && begins_run(depth);
+        let Some(shard) = self.shards.get_mut(at) else {
+            return false;
         };
-        self.make_room(&newcomer) && self.store(&newcomer).is_some()
+        let parent = parent.and_then(|parent| shard.forest.find(parent));
+        let newcomer = Newcomer {
+            key: &address.key,
+            parent,
+            is_orphan: depth > 0 && parent.is_none() && !may_follow_another,
+            facts,
+        };
+        let has_room = shard.forest.find(&address.key).is_some()
+            || shard.make_room(&newcomer, &mut self.saved, &mut self.evicted);
+        if has_room {
+            shard.store(&newcomer);
+        }
+        has_room
     }
 
     /// What requests found so far.
@@ -107,92 +134,48 @@ impl Cache {
         &self.saved
     }
 
-    /// The policy, for questions.
-    pub fn policy(&self) -> &dyn Policy {
-        self.policy.as_ref()
-    }
-
-    /// The forest, for questions.
-    pub const fn forest(&self) -> &Forest {
-        &self.forest
-    }
-
     /// Serves a request: finds the longest prefix, uses it, stores what is missing.
     pub fn serve(&mut self, trace: &Trace, request: &Request) {
-        self.policy.begin(Now(request.at_ms));
-        let keys: Vec<_> = request
-            .blocks
-            .iter()
-            .filter_map(|block| trace.keys.get(usize::try_from(*block).ok()?))
-            .collect();
-        let (mut matched, mut deepest) = (0, None);
-        for key in &keys {
-            let Some(id) = self.forest.find(key) else {
+        let mut chain = Vec::with_capacity(request.blocks.len());
+        let keys = request.blocks.iter();
+        for key in keys.filter_map(|block| trace.keys.get(usize::try_from(*block).ok()?)) {
+            chain.push(BlockAddress::after(&chain, *key));
+        }
+        let found: Vec<_> = chain.iter().map_while(|block| self.find(block)).collect();
+        self.count(trace.block_tokens, chain.len(), found.len());
+        // Requests come in at the shards in turn. Others hear of one only when they have something for it.
+        let door = usize::try_from(self.saved.requests).unwrap_or(0) % self.shards.len();
+        for (at, shard) in self.shards.iter_mut().enumerate() {
+            let mut own = found.iter().filter(|(holder, _)| *holder == at).peekable();
+            if at == door || own.peek().is_some() {
+                shard.policy.begin(Now(request.at_ms));
+            }
+            while let Some((_, id)) = own.next() {
+                if own
+                    .peek()
+                    .is_none_or(|(_, next)| shard.forest.parent(*next) != Some(*id))
+                {
+                    shard.policy.touch(&shard.forest, *id);
+                }
+            }
+        }
+        for (depth, address) in chain.iter().enumerate().skip(found.len()) {
+            let parent = depth.checked_sub(1).and_then(|before| chain.get(before));
+            let is_there = self.bring(trace, address, parent.map(|parent| &parent.key), depth);
+            // One shard knows by itself that nothing leads to the rest; of several, the writer has to.
+            if !is_there && self.shards.len() > 1 {
                 break;
-            };
-            (matched, deepest) = (matched + 1, Some(id));
-        }
-        self.count(trace.block_tokens, keys.len(), matched);
-        if let Some(deepest) = deepest {
-            self.policy.touch(&self.forest, deepest);
-        }
-        let mut parent = deepest;
-        for (depth, key) in keys.iter().enumerate().skip(matched) {
-            let is_orphan = depth > 0 && parent.is_none();
-            let facts = self.facts(trace.block_tokens, depth);
-            let newcomer = Newcomer {
-                key,
-                parent,
-                is_orphan,
-                facts,
-            };
-            parent = match self.make_room(&newcomer) {
-                true => self.store(&newcomer),
-                false => None,
-            };
-        }
-    }
-
-    fn store(&mut self, newcomer: &Newcomer<'_>) -> Option<BlockId> {
-        let parent = newcomer.parent.map(|id| *self.forest.key(id));
-        match self.forest.insert(newcomer.key, parent.as_ref()) {
-            Inserted::New(id) => {
-                self.policy.admit(&self.forest, id, &newcomer.facts);
-                Some(id)
-            }
-            Inserted::Known(id) => {
-                // Left over from when it had a parent here: nothing reached it, now something does.
-                self.policy.touch(&self.forest, id);
-                Some(id)
             }
         }
     }
 
-    /// Whether there is room for the newcomer, made by evicting what is worth less.
-    fn make_room(&mut self, newcomer: &Newcomer<'_>) -> bool {
-        while self.forest.len() >= self.capacity {
-            let spared = newcomer.parent;
-            let victim = victim_sparing(
-                self.policy.as_mut(),
-                &self.forest,
-                Some(newcomer),
-                spared,
-                || Rank::Normal,
-            );
-            let Some(victim) = victim else { return false };
-            if !self.policy.admits(&self.forest, newcomer, victim) {
-                self.saved.bypassed += 1;
-                return false;
-            }
-            if let Some(evicted) = &mut self.evicted {
-                evicted.push(*self.forest.key(victim));
-            }
-            let heir = self.forest.parent(victim);
-            self.policy.evict(&self.forest, victim, heir);
-            self.forest.remove(victim);
-            self.saved.evictions += 1;
-        }
-        true
+    fn place(&self, address: &BlockAddress) -> usize {
+        usize::from(address.slot()) % self.shards.len()
+    }
+
+    fn find(&self, address: &BlockAddress) -> Option<(usize, BlockId)> {
+        let at = self.place(address);
+        Some((at, self.shards.get(at)?.forest.find(&address.key)?))
     }
 
     fn facts(&self, block_tokens: u32, depth: usize) -> Facts {
@@ -222,6 +205,49 @@ impl Cache {
     }
 }
 
+impl Shard {
+    fn store(&mut self, newcomer: &Newcomer<'_>) {
+        let parent = newcomer.parent.map(|id| *self.forest.key(id));
+        match self.forest.insert(newcomer.key, parent.as_ref()) {
+            Inserted::New(id) => self.policy.admit(&self.forest, id, &newcomer.facts),
+            // Left over from when it had a parent: nothing reached it, now something does.
+            Inserted::Known(id) => self.policy.touch(&self.forest, id),
+        }
+    }
+
+    /// Whether there is room for the newcomer, made by evicting what is worth less.
+    fn make_room(
+        &mut self,
+        newcomer: &Newcomer<'_>,
+        saved: &mut Saved,
+        evicted: &mut Option<Vec<BlockKey>>,
+    ) -> bool {
+        while self.forest.len() >= self.capacity {
+            let spared = newcomer.parent;
+            let victim = victim_sparing(
+                self.policy.as_mut(),
+                &self.forest,
+                Some(newcomer),
+                spared,
+                || Rank::Normal,
+            );
+            let Some(victim) = victim else { return false };
+            if !self.policy.admits(&self.forest, newcomer, victim) {
+                saved.bypassed += 1;
+                return false;
+            }
+            if let Some(evicted) = evicted {
+                evicted.push(*self.forest.key(victim));
+            }
+            let heir = self.forest.parent(victim);
+            self.policy.evict(&self.forest, victim, heir);
+            self.forest.remove(victim);
+            saved.evictions += 1;
+        }
+        true
+    }
+}
+
 fn flops(block_tokens: u32, depth: u32) -> f32 {
     price::recompute_cost(block_tokens, u64::from(block_tokens) * u64::from(depth))
 }
@@ -247,12 +273,12 @@ mod tests {
 
     fn serve(kind: PolicyKind, capacity: usize, chains: &[&[u32]]) -> Saved {
         let trace = trace(chains);
-        let mut cache = Cache::new(kind, &Setup::default(), capacity, Cost::Blocks);
+        let mut cache = Cache::new(kind, &Setup::default(), capacity, 1, Cost::Blocks);
         trace
             .requests
             .iter()
             .for_each(|request| cache.serve(&trace, request));
-        assert!(cache.forest.len() <= capacity);
+        assert!(cache.shards[0].forest.len() <= capacity);
         *cache.saved()
     }
 
@@ -274,5 +300,19 @@ mod tests {
             assert!(saved.hits <= 4, "{kind}");
             assert!(saved.hits >= 3, "{kind}: {saved:?}");
         }
+    }
+
+    #[test]
+    fn chains_behind_one_system_prompt_use_the_room_of_all_shards() {
+        let mut trace = Trace::new("test", 16);
+        for _ in 0..=1_200 {
+            trace.add_block();
+        }
+        let mut cache = Cache::new(PolicyKind::LRU, &Setup::default(), 2_400, 6, Cost::Blocks);
+        for first in (1..1_200).step_by(12).cycle().take(200) {
+            let blocks = std::iter::once(0).chain(first..first + 12).collect();
+            cache.serve(&trace, &Request { at_ms: 0, blocks });
+        }
+        assert_eq!(cache.saved().hits, 199 + 1_200);
     }
 }

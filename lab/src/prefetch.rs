@@ -182,7 +182,13 @@ struct Node<'a> {
 
 impl<'a> Node<'a> {
     fn new(trace: &'a Trace, place: &'a Place) -> Self {
-        let mut cache = Cache::new(place.kind, &Setup::default(), place.capacity, Cost::Blocks);
+        let mut cache = Cache::new(
+            place.kind,
+            &Setup::default(),
+            place.capacity,
+            1,
+            Cost::Blocks,
+        );
         cache.take_evicted();
         Self {
             trace,
@@ -232,10 +238,10 @@ impl<'a> Node<'a> {
         chain.map(|key| BlockAddress { key, run: key }).collect()
     }
 
-    fn held(&self, key: &BlockKey) -> Held {
-        if self.cache.forest().find(key).is_some() {
+    fn held(&self, block: &BlockAddress) -> Held {
+        if self.cache.holds(block) {
             Held::Here
-        } else if self.computed.contains(key) {
+        } else if self.computed.contains(&block.key) {
             Held::There {
                 link: LINK,
                 bytes: self.place.block_bytes,
@@ -254,7 +260,7 @@ impl<'a> Node<'a> {
         for effect in effects {
             match effect {
                 PrefetchEffect::Locate { ticket, blocks, .. } => {
-                    let held = blocks.iter().map(|block| self.held(&block.key)).collect();
+                    let held = blocks.iter().map(|block| self.held(block)).collect();
                     self.tell(PrefetchEvent::Located { ticket, held });
                 }
                 PrefetchEffect::Fetch { ticket, blocks, .. } => {
@@ -283,13 +289,13 @@ impl<'a> Node<'a> {
         for wanted in blocks {
             let key = wanted.address.key;
             self.landing.remove(&key);
-            landings.push(if self.cache.forest().find(&key).is_some() {
+            landings.push(if self.cache.holds(&wanted.address) {
                 Landing::Known
             } else {
                 let depth = as_usize(wanted.depth.into());
                 match self
                     .cache
-                    .bring(self.trace, &key, wanted.parent.as_ref(), depth)
+                    .bring(self.trace, &wanted.address, wanted.parent.as_ref(), depth)
                 {
                     true => Landing::Stored {
                         bytes: self.place.block_bytes,
@@ -316,7 +322,7 @@ impl<'a> Node<'a> {
 
     fn serve(&mut self, number: usize) {
         let blocks = self.chain(number);
-        let held = blocks.iter().map(|block| self.held(&block.key));
+        let held = blocks.iter().map(|block| self.held(block));
         let mut found: Vec<Held> = held.take_while(|held| *held != Held::Nowhere).collect();
         let here = found.iter().take_while(|held| **held == Held::Here).count();
         // What is here behind a gap is of use once the gap is filled, so all that is reached counts.

@@ -18,6 +18,8 @@ pub struct Plan {
     pub contenders: Vec<Contender>,
     /// Room for blocks.
     pub capacities: Vec<Capacity>,
+    /// Shards that share the room, each with a policy of its own.
+    pub shards: u16,
     /// What blocks are taken to cost.
     pub cost: Cost,
     /// What policies are made with.
@@ -210,7 +212,13 @@ pub fn replay(trace: &Trace, plan: &Plan, mut progress: impl FnMut(u64, u64)) ->
         let mut seconds = 0.0_f64;
         for room in &plan.capacities {
             let capacity = contender.capacity(room.blocks(trace));
-            let mut cache = Cache::new(contender.kind, &plan.setup, capacity, plan.cost);
+            let mut cache = Cache::new(
+                contender.kind,
+                &plan.setup,
+                capacity,
+                plan.shards,
+                plan.cost,
+            );
             let began = spent();
             for (number, request) in trace.requests.iter().enumerate() {
                 cache.serve(trace, request);

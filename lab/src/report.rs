@@ -221,6 +221,7 @@ mod tests {
     #[test]
     fn every_policy_and_the_optimum_are_in_all_three_forms() {
         let plan = Plan {
+            shards: 1,
             contenders: ultrakv_cache::PolicyKind::all()
                 .map(Contender::from)
                 .collect(),
@@ -253,6 +254,7 @@ mod tests {
     #[test]
     fn one_capacity_makes_no_curve() {
         let plan = Plan {
+            shards: 1,
             contenders: vec![ultrakv_cache::PolicyKind::LRU.into()],
             capacities: vec![Capacity::Share(0.1)],
             cost: Cost::Blocks,

@@ -19,7 +19,6 @@ use hdrhistogram::Histogram;
 use ultrakv_actors::BootId;
 use ultrakv_cache::{
     BlockAddress, BlockKey, BlockKind, BlockLayout, DomainSecret, Dtype, KeyInputs, KeySpace,
-    PLACEMENT_RUN_BLOCKS,
 };
 use ultrakv_cluster::NodeId;
 use ultrakv_cluster::directory::{
@@ -67,12 +66,10 @@ fn chain_into(chain: &mut Vec<BlockAddress>, number: u64, blocks: u64) {
                 .to_owned(),
         )
     };
-    let run_blocks = u64::try_from(PLACEMENT_RUN_BLOCKS).unwrap_or(16);
     chain.clear();
-    chain.extend((0..blocks).map(|block| BlockAddress {
-        key: key(block),
-        run: key(block - block % run_blocks),
-    }));
+    for block in 0..blocks {
+        chain.push(BlockAddress::after(chain, key(block)));
+    }
 }
 
 /// One shard's numbered reports.

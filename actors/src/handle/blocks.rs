@@ -46,28 +46,27 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        self.lend(domain, addresses, false, deadline).await
+        self.lend(domain, addresses, true, deadline).await
     }
 
-    /// The leading blocks of a chain that are here.
+    /// As [`CacheHandle::get`], for whoever only wants to know of them or to keep them: it counts as no use.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
-    pub async fn get_prefix(
+    pub async fn hold(
         &self,
         domain: &Domain,
-        chain: &[BlockAddress],
+        addresses: &[BlockAddress],
         deadline: Deadline,
-    ) -> Result<Vec<LeasedBlock>, RequestError> {
-        let blocks = self.lend(domain, chain, true, deadline).await?;
-        Ok(blocks.into_iter().map_while(|block| block).collect())
+    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
+        self.lend(domain, addresses, false, deadline).await
     }
 
     async fn lend(
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
-        leading_only: bool,
+        is_use: bool,
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
         let parts = self.parts(addresses);
@@ -78,7 +77,7 @@ impl CacheHandle {
             let wanted = Wanted {
                 arena: domain.arena,
                 keys: keys(part, addresses),
-                leading_only,
+                is_use,
             };
             let lent = shard.ask(&permit, wanted, deadline, ShardMsg::Get).await?;
             self.inner.seconds.get.record(watch.elapsed());

@@ -144,6 +144,18 @@ impl PrefetchHandle {
         self.tell(Some(*domain), PrefetchEvent::Arrived(arrival))
     }
 
+    /// A client named these blocks in the order of their chain.
+    ///
+    /// # Errors
+    /// As [`PrefetchHandle::arrived`].
+    pub fn listed(&self, domain: &Domain, chain: &[BlockAddress]) -> Result<(), RequestError> {
+        if chain.len() < 2 || !self.is_connected() {
+            return Ok(());
+        }
+        let (arena, chain) = (domain.arena, chain.to_vec());
+        self.tell(Some(*domain), PrefetchEvent::Listed { arena, chain })
+    }
+
     /// Whether [`PrefetchHandle::demanded`] would be of use for a request of so many blocks. Reads of single blocks are many,
     /// and mostly of no interest.
     #[must_use]

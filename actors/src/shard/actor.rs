@@ -210,7 +210,7 @@ fn get(state: &mut ShardState, wanted: Wanted) -> Vec<Option<LentBlock>> {
     let effect = state.ask(|ticket| Event::Get {
         ticket,
         keys: wanted.keys,
-        leading_only: wanted.leading_only,
+        is_use: wanted.is_use,
         // Readers hold the pages themselves, so only their guard may end the lease.
         term: Term::Held,
     });

@@ -111,8 +111,8 @@ pub(crate) struct Wanted {
     /// Where the reader's blocks lie: a block in any other arena is none of its business.
     pub(crate) arena: ArenaId,
     pub(crate) keys: Vec<BlockKey>,
-    /// Only those before the first that is absent.
-    pub(crate) leading_only: bool,
+    /// Whether they are read, and not only held.
+    pub(crate) is_use: bool,
 }
 
 /// The answer to a reservation.

@@ -317,7 +317,7 @@ impl ShardState {
         let effect = self.ask(|ticket| Event::Get {
             ticket,
             keys,
-            leading_only: false,
+            is_use: false,
             // Nobody touches the pages through such a lease, so time may end it.
             term: Term::Timed { ms },
         });

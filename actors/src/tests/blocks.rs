@@ -44,9 +44,10 @@ async fn a_prefix_is_found_over_all_shards_up_to_its_first_gap() {
     let longer = rig.chain(1, 210);
     let prefix = rig
         .cache
-        .get_prefix(&rig.domain, &longer, rig.deadline())
+        .get(&rig.domain, &longer, rig.deadline())
         .await
         .unwrap();
+    let prefix: Vec<_> = prefix.into_iter().flatten().collect();
     assert_eq!(prefix.len(), 200);
     assert!(
         chain
@@ -65,10 +66,10 @@ async fn a_prefix_is_found_over_all_shards_up_to_its_first_gap() {
         assert_eq!(rig.matched(&chain).await, gap);
         let prefix = rig
             .cache
-            .get_prefix(&rig.domain, &chain, rig.deadline())
+            .get(&rig.domain, &chain, rig.deadline())
             .await
             .unwrap();
-        assert_eq!(prefix.len(), gap);
+        assert_eq!(prefix.iter().position(Option::is_none), Some(gap));
     }
     rig.until_at_rest().await;
 }

@@ -54,11 +54,9 @@ async fn load(rig: &Arc<Rig>, tasks: u32, rounds: u32) -> u64 {
                     let _ = rig.cache.put(&rig.domain, put, rig.deadline()).await;
                     parent = Some(address.key);
                 }
-                let found = rig
-                    .cache
-                    .get_prefix(&rig.domain, &chain, rig.deadline())
-                    .await;
+                let found = rig.cache.get(&rig.domain, &chain, rig.deadline()).await;
                 for (address, block) in chain.iter().zip(found.unwrap_or_default()) {
+                    let Some(block) = block else { continue };
                     assert!(is_right(address, &block));
                     verified.fetch_add(1, Ordering::Relaxed);
                 }

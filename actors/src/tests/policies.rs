@@ -30,8 +30,10 @@ async fn every_policy_tells_who_goes_next_on_each_shard() {
         let mut plan = plan(64 << 20, 2);
         plan.policy = policy;
         let rig = Rig::start(plan).await;
-        let chains: Vec<_> = (0..20).map(|seed| rig.chain(seed, 2)).collect();
-        for chain in &chains {
+        let mut chains: Vec<_> = (0..20).map(|seed| rig.chain(seed, 2)).collect();
+        for chain in &mut chains {
+            // On one shard, so that each has one leaf.
+            chain[1].run = chain[0].key;
             rig.put_chain(chain).await;
         }
         let told = rig

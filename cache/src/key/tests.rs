@@ -67,13 +67,14 @@ fn derives_the_golden_keys() {
 #[test]
 fn chains_whole_blocks_only_and_names_each_runs_head() {
     let space = KeySpace::new(&domain(), &inputs());
-    let tokens: Vec<u32> = (0..4 * 35 + 3).collect();
+    let tokens: Vec<u32> = (0..4 * 99 + 3).collect();
     let chain = space.chain(&tokens);
-    assert_eq!(chain.len(), 35);
+    assert_eq!(chain.len(), 99);
+    let heads = (0..3).chain((4..=64).step_by(4)).chain([80, 96]);
     for (index, address) in chain.iter().enumerate() {
         assert_eq!(
             address.run,
-            chain[index / PLACEMENT_RUN_BLOCKS * PLACEMENT_RUN_BLOCKS].key
+            chain[heads.clone().filter(|head| *head <= index).max().unwrap()].key
         );
         assert_eq!(address.slot(), address.run.slot());
         let parent = index.checked_sub(1).map(|before| chain[before].key);

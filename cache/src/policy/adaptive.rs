@@ -16,6 +16,9 @@
 //! 4. Score = index × cost of computing the block again ÷ bytes it takes as it is stored.
 //! 5. A victim is the lowest score among some leaves drawn by chance and the newest; of equal ones the deepest. A newcomer
 //!    whose score is lower still is not stored at all.
+//! 6. Where a chain's runs lie on several shards, a leaf here may be what leads to blocks elsewhere, and each shard decides alone. So
+//!    that all of them give up the same chains, and from their ends, blocks are then *spread*: depth and visit make no class, the last
+//!    block of a run counts as continued, and a block is worth the more the nearer it lies to the root.
 #![expect(
     clippy::indexing_slicing,
     reason = "every id is reached when it is admitted; lists of leaves are two"
@@ -24,12 +27,13 @@
 use std::fmt;
 
 use crate::forest::{BlockId, Forest};
+use crate::key::begins_run;
 use crate::policy::adaptive::curve::{ClassSeen, Curves};
 use crate::policy::adaptive::hints::Hints;
 use crate::policy::adaptive::leaves::Leaves;
 use crate::policy::adaptive::pool::{Candidate, Pool};
 use crate::policy::adaptive::record::{
-    CLASSES, EXPECTED, LAST, LEAF, Life, NOWHERE, POOLED, PRESENT, Record, SUSPENDED,
+    CLASSES, EXPECTED, LAST, LEAF, Life, NOWHERE, POOLED, PRESENT, Record, SPREAD, SUSPENDED,
 };
 use crate::policy::chance::Chance;
 use crate::policy::explain::LOOK_MAX;
@@ -95,6 +99,10 @@ const CLASSES_SHOWN: usize = 32;
 /// What an observation still counts after an estimate.
 const FADE: f32 = 0.99;
 
+/// Blocks that count as spread after a run came whose parent is elsewhere. Of two shards, one gets so many without another such run once
+/// in 65 536 times at most.
+const SPREAD_BLOCKS: u32 = 256;
+
 /// See the module.
 pub struct Adaptive {
     records: Slab<Record>,
@@ -112,6 +120,8 @@ pub struct Adaptive {
     estimated: u32,
     work: u32,
     newest: Option<BlockId>,
+    /// Blocks to come that still count as spread.
+    spread_left: u32,
     hints: Hints,
     now: Now,
 }
@@ -143,6 +153,7 @@ impl Adaptive {
             estimated: 0,
             work: 0,
             newest: None,
+            spread_left: 0,
             hints: Hints::default(),
             now: Now(0),
         }
@@ -192,7 +203,13 @@ impl Adaptive {
     }
 
     /// Which visit the next block of a path belongs to.
-    fn turn_after(&self, BlockId(parent): BlockId) -> u32 {
+    fn turn_after(&self, parent: Option<BlockId>) -> u32 {
+        if self.spread_left > 0 {
+            return SPREAD;
+        }
+        let Some(BlockId(parent)) = parent else {
+            return 1;
+        };
         let parent = self.records[parent].life();
         // A parent that this same request stored belongs to the same visit.
         parent.turn() + u32::from(parent.hits() > 0 || parent.used != self.request)
@@ -200,7 +217,7 @@ impl Adaptive {
 
     /// The life that a block enters with: its old one if it is remembered.
     fn enter(&mut self, hash: u64, parent: Option<BlockId>, depth: u32) -> Life {
-        let turn = parent.map_or(1, |parent| self.turn_after(parent));
+        let turn = self.turn_after(parent);
         match self.ghosts.remove(hash) {
             Some(mut life) => {
                 self.curves.saw_use(life.class(), self.age(&life));
@@ -243,12 +260,20 @@ impl Adaptive {
         }
     }
 
-    /// The lowest score among leaves of one list: candidates of earlier draws, some drawn now, and the newest.
+    /// A victim of one list, as long as that has a leaf. A draw finds none only where all candidates have got children meanwhile, and
+    /// takes those off the list, so this ends.
     fn lowest(&mut self, forest: &Forest, list: usize) -> Option<BlockId> {
-        let len = self.leaves[list].len();
-        if len == 0 {
-            return None;
+        while self.leaves[list].len() > 0 {
+            if let Some(victim) = self.lowest_drawn(forest, list) {
+                return Some(victim);
+            }
         }
+        None
+    }
+
+    /// The lowest score among leaves of one list: candidates of earlier draws, some drawn now, and the newest.
+    fn lowest_drawn(&mut self, forest: &Forest, list: usize) -> Option<BlockId> {
+        let len = self.leaves[list].len();
         let mut pool = std::mem::take(&mut self.pools[list]);
         let draws = if pool.is_empty() { DRAWN_FIRST } else { DRAWN };
         pool.refresh(self.request, |id| {
@@ -407,17 +432,30 @@ impl Policy for Adaptive {
 
     fn admit(&mut self, forest: &Forest, id: BlockId, facts: &Facts) {
         let parent = forest.parent(id);
-        let life = self.enter(hash_of(forest.key(id)), parent, facts.depth);
+        let depth = usize::try_from(facts.depth).unwrap_or(0);
+        self.spread_left = if parent.is_none() && depth > 0 && begins_run(depth) {
+            SPREAD_BLOCKS
+        } else {
+            self.spread_left.saturating_sub(1)
+        };
+        let mut life = self.enter(hash_of(forest.key(id)), parent, facts.depth);
+        if life.is_spread() && life.children() == 0 && begins_run(depth + 1) {
+            life.gain_child();
+        }
         self.records.reach(id.0);
         self.slots = self.slots.max(id.0 + 1);
         self.present += 1;
         self.work += 1;
-        self.records[id.0] = Record::new(life, facts.value());
+        self.records[id.0] = Record::new(life, life.weigh(facts.value()));
         self.change(id.0, PRESENT, true);
         self.change(id.0, LEAF, forest.is_leaf(id));
         if let Some(BlockId(parent)) = parent {
             self.change(parent, LEAF, false);
-            self.records[parent].life_mut().gain_child();
+            let above = self.records[parent].life_mut();
+            // The end of a spread run has its child counted already.
+            if !(above.is_spread() && begins_run(depth)) {
+                above.gain_child();
+            }
         }
         self.newest = Some(id);
     }
@@ -476,21 +514,21 @@ impl Policy for Adaptive {
 
     fn admits(&mut self, _forest: &Forest, newcomer: &Newcomer<'_>, victim: BlockId) -> bool {
         let hash = hash_of(newcomer.key);
+        let turn = self.turn_after(newcomer.parent);
         let mut life = match self.ghosts.get(hash).copied() {
             Some(mut life) => {
                 life.hit(self.request);
                 life
             }
-            None => Life::new(self.request, newcomer.facts.depth, 1),
+            None => Life::new(self.request, newcomer.facts.depth, turn),
         };
-        if let Some(parent) = newcomer.parent {
-            life.not_before(self.turn_after(parent));
-        }
+        life.not_before(turn);
         if life.children() == 0 {
             life.gain_child();
         }
         let least = self.score_of(victim.0, &self.records[victim.0]);
-        let is_worth = !newcomer.is_orphan && self.score(&life, newcomer.facts.value()) >= least;
+        let is_worth =
+            !newcomer.is_orphan && self.score(&life, life.weigh(newcomer.facts.value())) >= least;
         if !is_worth {
             if let Some(old) = self.ghosts.get(hash).copied() {
                 self.curves.saw_use(old.class(), self.age(&old));
@@ -505,7 +543,8 @@ impl Policy for Adaptive {
     }
 
     fn revise(&mut self, id: BlockId, facts: &Facts) {
-        self.records[id.0].value = facts.value();
+        let record = &mut self.records[id.0];
+        record.value = record.life().weigh(facts.value());
     }
 
     fn expect_use(&mut self, id: BlockId, now: Now, ms: u64) {

@@ -103,6 +103,13 @@ pub enum PrefetchEvent {
         /// Where each is.
         held: Vec<Held>,
     },
+    /// A client asked whether blocks are there, which tells their order.
+    Listed {
+        /// Whose blocks.
+        arena: ArenaId,
+        /// Each follows the one before it.
+        chain: Vec<BlockAddress>,
+    },
     /// Blocks are asked for.
     Demanded(Demand),
     /// What became of the blocks of a [`PrefetchEffect::Fetch`], in order; what is missing at the end failed.

@@ -123,6 +123,22 @@ impl EntryTable<'_> {
         has_room
     }
 
+    /// Whether an entry's domain leaves enough to the others: it grows only while it keeps less than three times what is still free. So
+    /// one alone gets three quarters, and whoever comes later finds room.
+    ///
+    /// # Source
+    /// Choudhury, Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
+    pub fn is_within_share(&self, at: EntryBox, key: &[u8], value_bytes: usize) -> bool {
+        const TIMES_FREE: u64 = 3;
+        let entries = &self.shard.entries;
+        let replaced = entries.find(at, key).and_then(|id| entries.get(id));
+        let grows = replaced.is_none_or(|entry| {
+            entry.class == crate::EntryClass::Cached || entry.value.len() < value_bytes
+        });
+        let kept_bytes = entries.kept_bytes_owned(&crate::EntryOwner::of(key));
+        !grows || kept_bytes < self.bytes_left().saturating_mul(TIMES_FREE)
+    }
+
     /// Bytes that entries may take of the shard.
     pub const fn entry_bytes_max(&self) -> u64 {
         self.shard.budget.entry_bytes_max

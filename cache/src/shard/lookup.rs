@@ -18,12 +18,7 @@ impl Shard {
         chain: &[BlockKey],
         term: Option<Term>,
     ) -> Effect {
-        let (blocks, deepest) = self.forest.match_where(chain, |id| self.is_live(id));
-        self.counted.lookups += count(chain.len());
-        self.counted.hits += count(blocks);
-        if let Some(deepest) = deepest {
-            self.note(deepest, |policy, forest| policy.touch(forest, deepest));
-        }
+        let (blocks, _) = self.forest.match_where(chain, |id| self.is_live(id));
         let matched = chain.get(..blocks).unwrap_or_default();
         let lease = term
             .filter(|_| blocks > 0)
@@ -58,28 +53,23 @@ impl Shard {
     pub(super) fn lend(
         &mut self,
         keys: &[BlockKey],
-        leading_only: bool,
+        is_use: bool,
         term: Term,
     ) -> Vec<Option<Lent>> {
         let until = self.until(term);
-        let mut uses = Uses::default();
-        let mut lent = Vec::with_capacity(keys.len());
-        self.counted.lookups += count(keys.len());
-        for key in keys {
-            let block = self.find_live(key).and_then(|id| {
-                let lent = self.lend_one(id, until)?;
-                uses.add(self, id);
-                Some(lent)
-            });
-            self.counted.hits += u64::from(block.is_some());
-            let is_miss = block.is_none();
-            lent.push(block);
-            if is_miss && leading_only {
-                break;
-            }
+        let mut found = Vec::with_capacity(keys.len());
+        let lend = |key| {
+            let id = self.find_live(key)?;
+            let lent = self.lend_one(id, until)?;
+            found.push(id);
+            Some(lent)
+        };
+        let lent = keys.iter().map(lend).collect();
+        if is_use {
+            self.counted.lookups += count(keys.len());
+            self.counted.hits += count(found.len());
+            self.count_use(found);
         }
-        uses.end(self);
-        lent.resize(keys.len(), None);
         lent
     }
 
@@ -98,20 +88,38 @@ impl Shard {
     }
 
     pub(super) fn touch(&mut self, keys: &[BlockKey]) {
-        let mut uses = Uses::default();
-        for key in keys {
-            if let Some(id) = self.find_live(key) {
-                uses.add(self, id);
-            }
-        }
-        uses.end(self);
+        self.count_use(self.find_all(keys));
     }
 
-    /// Passes a hint on for the last of these blocks that is here; what is above it then stays anyway.
+    /// One request uses these blocks.
+    fn count_use(&mut self, blocks: Vec<BlockId>) {
+        self.policy.begin(self.now);
+        for id in self.ends(blocks) {
+            self.note(id, |policy, forest| policy.touch(forest, id));
+        }
+    }
+
+    /// Passes a hint on.
     pub(super) fn expect_use(&mut self, keys: &[BlockKey], ms: u64) {
-        if let Some(id) = keys.iter().rev().find_map(|key| self.find_live(key)) {
+        for id in self.ends(self.find_all(keys)) {
             self.policy.expect_use(id, self.now, ms);
         }
+    }
+
+    fn find_all(&self, keys: &[BlockKey]) -> Vec<BlockId> {
+        keys.iter().filter_map(|key| self.find_live(key)).collect()
+    }
+
+    /// The last block of each linked piece of a chain. What a policy hears of it holds for its ancestors too.
+    fn ends(&self, mut blocks: Vec<BlockId>) -> Vec<BlockId> {
+        blocks.dedup_by(|next, end| {
+            let goes_on = self.forest.parent(*next) == Some(*end);
+            if goes_on {
+                *end = *next;
+            }
+            goes_on
+        });
+        blocks
     }
 
     pub(super) fn release(&mut self, lease: LeaseId) {
@@ -167,29 +175,6 @@ impl Shard {
             {
                 self.free(holding.arena, &remains.extents, remains.tokens);
             }
-        }
-    }
-}
-
-/// Touches the last block of each piece of a chain: its ancestors are touched with it, so touching them too would count a
-/// request once a block.
-#[derive(Default)]
-struct Uses {
-    latest: Option<BlockId>,
-}
-
-impl Uses {
-    fn add(&mut self, shard: &mut Shard, id: BlockId) {
-        if let Some(latest) = self.latest.replace(id)
-            && shard.forest.parent(id) != Some(latest)
-        {
-            shard.note(latest, |policy, forest| policy.touch(forest, latest));
-        }
-    }
-
-    fn end(self, shard: &mut Shard) {
-        if let Some(latest) = self.latest {
-            shard.note(latest, |policy, forest| policy.touch(forest, latest));
         }
     }
 }

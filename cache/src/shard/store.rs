@@ -302,9 +302,12 @@ impl Shard {
         }
     }
 
-    /// A block that is there already was stored again: a use, and a chance to link it to a parent that came late.
+    /// A block that is there already was stored again: a use, and a chance to pin it softly and to link it to a parent that came late.
     fn store_again(&mut self, id: BlockId, block: &ReserveBlock) {
         self.note(id, |policy, forest| policy.touch(forest, id));
+        if block.retain.pin == Pin::Soft && self.table.records[id.0].pin() == Pin::None {
+            self.pin(&block.key, Pin::Soft);
+        }
         let record = &self.table.records[id.0];
         if let Some(parent) = self.parent_for(block.parent.as_ref(), record.arena, record.expires())
         {

@@ -128,7 +128,7 @@ impl Walk {
             .event(Event::Get {
                 ticket: TICKET,
                 keys,
-                leading_only: false,
+                is_use: true,
                 term,
             })
             .pop()

@@ -7,12 +7,12 @@ use std::sync::{Arc, Weak};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockPut, Domain, PrefetchSink, Stored, Whereabouts};
+use ultrakv_actors::{BlockPut, Domain, LeasedBlock, PrefetchSink, Stored, Whereabouts};
 use ultrakv_cache::prefetch::{Held, Landing, LinkId, Wanted};
 use ultrakv_cache::{BlockAddress, Pin};
 
 use super::fetch::{CODECS, Want};
-use super::router::Inner;
+use super::router::{Inner, Order};
 use super::world::Standing;
 use crate::NodeId;
 use crate::directory::Place;
@@ -120,39 +120,36 @@ impl Inner {
         landings
     }
 
-    /// Tells the prefetch actor what a request asks for: so many leading blocks that are here, so many after them that are
-    /// elsewhere.
-    pub(super) fn tell_chain(
+    /// Tells the prefetch actor what a request asks for, what of it is here, and what is wanted of others.
+    pub(super) fn tell_demand(
         &self,
         domain: &Domain,
-        chain: &[BlockAddress],
-        (here, listed): (usize, usize),
+        asked: &[BlockAddress],
+        (here, wants): (&[Option<LeasedBlock>], &[(usize, Want)]),
+        order: Order,
     ) {
         let prefetch = self.parts.cache.prefetch();
-        if prefetch.wants_demand(chain.len()) {
-            let mut found = vec![Held::Here; here];
-            found.resize(here + listed, ELSEWHERE);
-            // What is not heard is not counted, and nothing else.
-            let _ = prefetch.demanded(domain, chain.to_vec(), found, true);
+        if !prefetch.wants_demand(asked.len()) {
+            return;
         }
-    }
-
-    /// As [`Inner::tell_chain`], of blocks each of which is here or may be elsewhere.
-    pub(super) fn tell_blocks(
-        &self,
-        domain: &Domain,
-        blocks: &[BlockAddress],
-        found: impl Iterator<Item = Held>,
-    ) {
-        let prefetch = self.parts.cache.prefetch();
-        if prefetch.wants_demand(blocks.len()) {
-            let _ = prefetch.demanded(domain, blocks.to_vec(), found.collect(), false);
-        }
+        let is_there = |place: usize| wants.binary_search_by_key(&place, |(at, _)| *at).is_ok();
+        let found = here.iter().enumerate().map(|(place, block)| match block {
+            Some(_) => Held::Here,
+            None if is_there(place) => ELSEWHERE,
+            None => Held::Nowhere,
+        });
+        // What is not heard is not counted, and nothing else.
+        let _ = prefetch.demanded(
+            domain,
+            asked.to_vec(),
+            found.collect(),
+            order == Order::Chain,
+        );
     }
 }
 
 /// Somewhere else: who asks for a block now does not say how it comes.
-pub(super) const ELSEWHERE: Held = Held::There {
+const ELSEWHERE: Held = Held::There {
     link: LinkId(0),
     bytes: 0,
 };

@@ -49,7 +49,9 @@ impl BlockRouter {
         deadline: Deadline,
     ) -> Result<Exists, RequestError> {
         let inner = &self.inner;
-        let here = inner.parts.cache.get(domain, addresses, deadline).await?;
+        // Who asks for a whole chain here may read it piece by piece afterwards. What is not heard is not read ahead.
+        let _busy = inner.parts.cache.prefetch().listed(domain, addresses);
+        let here = inner.parts.cache.hold(domain, addresses, deadline).await?;
         let mut present: Vec<bool> = here.iter().map(Option::is_some).collect();
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (place, address) in addresses.iter().enumerate() {

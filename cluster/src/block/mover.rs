@@ -536,7 +536,7 @@ impl Inner {
         let deadline = parts.clock.deadline(STEP);
         let addresses: Vec<_> = frame.iter().map(|copy| copy.address).collect();
         let domain = domain_of(tag, arena);
-        let Ok(blocks) = parts.cache.get(&domain, &addresses, deadline).await else {
+        let Ok(blocks) = parts.cache.hold(&domain, &addresses, deadline).await else {
             self.fail(u64::try_from(frame.len()).unwrap_or(0));
             let keys = frame.iter().map(|copy| copy.address.key);
             fates.others.extend(keys);

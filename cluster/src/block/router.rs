@@ -11,10 +11,9 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     BlockPut, CacheHandle, ChildSpec, Domain, LeasedBlock, PutError, RequestError, Stored,
 };
-use ultrakv_cache::prefetch::Held;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin};
 
-use super::ahead::{Ahead, ELSEWHERE};
+use super::ahead::Ahead;
 use super::feed::BlockReports;
 use super::fetch::{CODECS, Fetcher, FetcherParts, Want};
 use super::gates::PeerGates;
@@ -192,15 +191,9 @@ impl BlockRouter {
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
         let inner = &self.inner;
-        let (blocks, wants) = inner.find(domain, addresses, deadline).await?;
-        let is_there = |place: usize| wants.binary_search_by_key(&place, |(at, _)| *at).is_ok();
-        let found = blocks.iter().enumerate().map(|(place, block)| match block {
-            Some(_) => Held::Here,
-            None if is_there(place) => ELSEWHERE,
-            None => Held::Nowhere,
-        });
-        inner.tell_blocks(domain, addresses, found);
-        let order = Order::Loose;
+        let blocks = inner.parts.cache.get(domain, addresses, deadline).await?;
+        let (wants, order) = (inner.wants(addresses, &blocks), Order::Loose);
+        inner.tell_demand(domain, addresses, (&blocks, &wants), order);
         Ok(inner
             .fill(domain, addresses, (order, deadline), (blocks, wants))
             .await)
@@ -217,22 +210,15 @@ impl BlockRouter {
         deadline: Deadline,
     ) -> Result<Vec<LeasedBlock>, RequestError> {
         let inner = &self.inner;
-        let cache = &inner.parts.cache;
-        let mut blocks = cache.get_prefix(domain, chain, deadline).await?;
-        let rest = chain.get(blocks.len()..).unwrap_or_default();
-        let listed = inner.listed(rest);
-        inner.tell_chain(domain, chain, (blocks.len(), listed));
-        if listed > 0 {
-            let before = blocks.len().checked_sub(1).and_then(|last| chain.get(last));
-            let order = Order::ChainAfter {
-                parent: before.map(|before| before.key),
-                depth: blocks.len(),
-            };
-            let rest = rest.get(..listed).unwrap_or_default();
-            let found = inner.get(domain, rest, order, deadline).await?;
-            blocks.extend(found.into_iter().map_while(|block| block));
-        }
-        Ok(blocks)
+        // All of the chain at once, so that each shard here counts one use.
+        let mut blocks = inner.parts.cache.get(domain, chain, deadline).await?;
+        let here = blocks.iter().take_while(|block| block.is_some()).count();
+        let listed = inner.listed(chain.get(here..).unwrap_or_default());
+        blocks.truncate(here + listed);
+        let wants = inner.wants(chain, &blocks);
+        inner.tell_demand(domain, chain, (&blocks, &wants), Order::Chain);
+        let found = inner.fill(domain, chain, (Order::Chain, deadline), (blocks, wants));
+        Ok(found.await.into_iter().map_while(|block| block).collect())
     }
 
     /// Stores a block. When this returns it can be read from here, and from everywhere once its record is agreed on, some
@@ -267,35 +253,25 @@ impl BlockRouter {
 }
 
 /// What the order of a request's blocks says.
-#[derive(Clone, Copy, Debug)]
-enum Order {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Order {
     /// Nothing.
     Loose,
-    /// Each follows the one before it, and the first one this, which so many blocks of the chain lead to.
-    ChainAfter {
-        parent: Option<BlockKey>,
-        depth: usize,
-    },
+    /// They are a whole chain, from its root.
+    Chain,
 }
 
 impl Order {
-    /// The block before the one at a place of the request, where that is known.
-    fn parent(self, addresses: &[BlockAddress], place: usize) -> Option<BlockKey> {
-        match (self, place.checked_sub(1)) {
-            (Self::Loose, _) => None,
-            (Self::ChainAfter { parent, .. }, None) => parent,
-            (Self::ChainAfter { .. }, Some(before)) => {
-                addresses.get(before).map(|before| before.key)
-            }
+    /// The block before the one at a place of the request, and how many are before it, where that is known.
+    fn before(self, addresses: &[BlockAddress], place: usize) -> (Option<BlockKey>, u32) {
+        if self == Self::Loose {
+            return (None, 0);
         }
-    }
-
-    /// Blocks before the one at a place of the request; 0 where nobody knows.
-    fn depth(self, place: usize) -> u32 {
-        match self {
-            Self::Loose => 0,
-            Self::ChainAfter { depth, .. } => u32::try_from(depth + place).unwrap_or(u32::MAX),
-        }
+        let parent = place.checked_sub(1).and_then(|at| addresses.get(at));
+        (
+            parent.map(|parent| parent.key),
+            u32::try_from(place).unwrap_or(u32::MAX),
+        )
     }
 }
 
@@ -349,28 +325,15 @@ impl Inner {
         holders
     }
 
-    async fn get(
-        self: &Arc<Self>,
-        domain: &Domain,
-        addresses: &[BlockAddress],
-        order: Order,
-        deadline: Deadline,
-    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        let found = self.find(domain, addresses, deadline).await?;
-        Ok(self.fill(domain, addresses, (order, deadline), found).await)
-    }
-
-    /// The blocks that are here, and what is to be asked of others, by place.
-    async fn find(
+    /// What is to be asked of others beside the blocks that are here, by place.
+    fn wants(
         &self,
-        domain: &Domain,
         addresses: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<(Vec<Option<LeasedBlock>>, Vec<(usize, Want)>), RequestError> {
-        let blocks = self.parts.cache.get(domain, addresses, deadline).await?;
+        here: &[Option<LeasedBlock>],
+    ) -> Vec<(usize, Want)> {
         let mut wants = Vec::new();
-        for (place, address) in addresses.iter().enumerate() {
-            if blocks.get(place).is_none_or(Option::is_none) {
+        for (place, (address, here)) in addresses.iter().zip(here).enumerate() {
+            if here.is_none() {
                 let holders = self.others(address);
                 let brought = self.writer.brought(&address.key);
                 if !holders.is_empty() || brought.is_some() {
@@ -384,7 +347,7 @@ impl Inner {
                 }
             }
         }
-        Ok((blocks, wants))
+        wants
     }
 
     /// The same blocks with what others gave.
@@ -403,7 +366,7 @@ impl Inner {
         let mut copies = Vec::new();
         for (place, block) in places.into_iter().zip(fetched) {
             if let (Some(block), Some(address)) = (&block, addresses.get(place)) {
-                let before = (order.parent(addresses, place), order.depth(place));
+                let before = order.before(addresses, place);
                 self.note(domain, address, before, block, &mut copies);
             }
             if let Some(to) = blocks.get_mut(place) {

@@ -540,7 +540,16 @@ fn chain_of(secret: u8, seed: u32, blocks: u32) -> Vec<BlockAddress> {
     };
     let effective = DomainSecret::from_bytes([secret; 32]).effective(0, b"");
     let tokens = (0..blocks * BLOCK_TOKENS).map(|at| if at == 0 { seed } else { at });
-    KeySpace::new(&effective, &inputs).chain(&tokens.collect::<Vec<_>>())
+    in_long_runs(KeySpace::new(&effective, &inputs).chain(&tokens.collect::<Vec<_>>()))
+}
+
+/// With runs as long as they are far from the root, so that a short chain lies at one node.
+fn in_long_runs(mut chain: Vec<BlockAddress>) -> Vec<BlockAddress> {
+    for run in chain.chunks_mut(ultrakv_cache::PLACEMENT_RUN_BLOCKS) {
+        let head = run[0].key;
+        run.iter_mut().for_each(|address| address.run = head);
+    }
+    chain
 }
 
 fn chain(seed: u32, blocks: u32) -> Vec<BlockAddress> {

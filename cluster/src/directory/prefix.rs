@@ -13,7 +13,7 @@ use super::table::Entry;
 use super::{Cell, Directory};
 use crate::NodeId;
 
-/// Blocks looked up under one lock, and the bits of [`RunHolder::held`]: a run has as many.
+/// Blocks looked up under one lock, and the bits of [`RunHolder::held`]: no run has more.
 const PIECE_BLOCKS: usize = ultrakv_cache::PLACEMENT_RUN_BLOCKS;
 
 /// Runs whose partitions are asked for ahead of their turn to be locked: a lock comes from memory like anything else.

@@ -3,9 +3,7 @@
 //!
 //! Pure. It knows keys and headers, and neither the cache nor the model.
 
-use ultrakv_cache::{
-    BlockAddress, BlockHeader, BlockKey, Codec, KeyInputs, KeySpace, PLACEMENT_RUN_BLOCKS,
-};
+use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Codec, KeyInputs, KeySpace};
 
 use crate::backend::SealedBlock;
 use crate::process::request::KeepHints;
@@ -113,11 +111,8 @@ impl Chain {
             let key = self
                 .space
                 .child(parent.as_ref().map(|parent| &parent.key), covered, &[]);
-            let run = match parent {
-                Some(parent) if !next.is_multiple_of(PLACEMENT_RUN_BLOCKS) => parent.run,
-                _ => key,
-            };
-            self.addresses.push(BlockAddress { key, run });
+            self.addresses
+                .push(BlockAddress::after(&self.addresses, key));
         }
         Some(())
     }

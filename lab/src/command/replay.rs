@@ -51,6 +51,9 @@ pub struct ReplayArgs {
         default_value = "1%,2.5%,5%,10%"
     )]
     pub capacities: Vec<Capacity>,
+    /// Shards that share the room, as those of all nodes of a cluster do: each holds runs of chains and evicts by itself.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    pub shards: u16,
     /// What a block is taken to save: `blocks` counts each the same, `flops` at what computing it again costs.
     #[arg(long, value_enum, default_value_t)]
     pub cost: Cost,
@@ -112,6 +115,7 @@ pub fn replay(
     let plan = Plan {
         contenders,
         capacities: args.capacities.clone(),
+        shards: args.shards,
         cost: args.cost,
         setup: Setup { seed: args.seed },
         token_bytes: args.token_bytes,

@@ -10,12 +10,12 @@ const COMES_WITHIN: Duration = Duration::from_secs(5);
 
 /// The nodes have one slot each, and a model that takes its time.
 pub(super) fn blocks_come_from_another_node_while_their_request_waits(cluster: &TestCluster) {
-    // Fifteen blocks, which are one run and so lie at one node.
+    // Fifteen blocks, of which the node with the fewest lacks most.
     let text = "What one node computed, others need not compute. ".repeat(5);
     process(&door(cluster, 0), &text, &[]);
     let (at, occupies, waits) = eventually("blocks come while their request waits", || {
         // Tried again, since a node may hear a moment later what lies where, and slots may still move.
-        let at = (0..3).find(|at| blocks(cluster, *at) == 0)?;
+        let at = (0..3).min_by_key(|at| blocks(cluster, *at))?;
         let door = door(cluster, at);
         let occupies = send(&door, "This goes on and on.", 4_000);
         let has_begun = BufReader::new(&occupies)

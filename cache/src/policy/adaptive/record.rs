@@ -20,6 +20,9 @@ const TURNS: usize = 4;
 /// In no list of leaves.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
+/// The turn of a block whose chain lies on several shards, none of which sees the visits to it.
+pub(super) const SPREAD: u32 = 0;
+
 /// What a block has been through; outlives the block. Eight bytes, since millions are remembered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Life {
@@ -96,6 +99,20 @@ impl Life {
         self.traits >> TURN_SHIFT & TURN_MAX
     }
 
+    /// Whether its chain lies on several shards.
+    pub(super) const fn is_spread(self) -> bool {
+        self.turn() == SPREAD
+    }
+
+    /// Its own value together with what it may lead to on other shards. Powers from 0.3 to 0.6 do equally well.
+    pub(super) fn weigh(self, value: f32) -> f32 {
+        if self.is_spread() {
+            value / (f32::from(self.depth()) + 1.0).sqrt()
+        } else {
+            value
+        }
+    }
+
     /// A request uses it.
     pub(super) const fn hit(&mut self, request: u32) {
         self.used = request;
@@ -120,7 +137,7 @@ impl Life {
     /// The class of blocks that it is taken to behave like.
     #[inline]
     pub(super) fn class(self) -> usize {
-        let depth = self.depth();
+        let depth = if self.is_spread() { 0 } else { self.depth() };
         let reached = |from| usize::from(depth >= from);
         let depth = reached(1) + reached(4) + reached(16) + reached(48);
         let rest = (self.traits >> STATE_BITS) as usize % CLASS_OF.len();
@@ -136,8 +153,13 @@ pub(super) fn words(class: usize) -> String {
     const TURNS_WORDS: [&str; TURNS] = ["1", "2", "3 or 4", "5 or later"];
     let word =
         |words: &[&'static str], at: usize| words.get(at % words.len()).copied().unwrap_or("any");
+    let spread = if class.is_multiple_of(DEPTHS * TURNS) {
+        " (or spread)"
+    } else {
+        ""
+    };
     format!(
-        "hits {}, children {}, depth {}, turn {}",
+        "hits {}, children {}, depth {}, turn {}{spread}",
         word(&HITS_WORDS, class / (CHILDREN * DEPTHS * TURNS)),
         word(&CHILDREN_WORDS, class / (DEPTHS * TURNS)),
         word(&DEPTHS_WORDS, class / TURNS),
@@ -244,7 +266,7 @@ mod tests {
         let told = |life: Life| words(life.class());
         assert_eq!(
             told(life(0, 0, 0, 1)),
-            "hits 0, children 0, depth 0, turn 1"
+            "hits 0, children 0, depth 0, turn 1 (or spread)"
         );
         assert_eq!(
             told(life(4, 2, 20, 4)),

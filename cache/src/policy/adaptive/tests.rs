@@ -158,3 +158,13 @@ fn a_path_of_any_length_is_counted_once_a_request() {
     scene.policy.touch(&scene.forest, scene.ids[4]);
     assert_eq!(hits(&scene)[..6], [2, 2, 2, 2, 2, 1]);
 }
+
+#[test]
+fn finds_the_one_leaf_among_blocks_that_were_linked_to_children_afterwards() {
+    let mut scene = Scene::new(200);
+    let key = |number| BlockKey::from_bytes([number; 32]);
+    for number in (0..199).rev() {
+        scene.forest.insert(&key(number), Some(&key(number + 1)));
+    }
+    assert_eq!(scene.policy.victim(&scene.forest, None), Some(scene.ids[0]));
+}

@@ -153,26 +153,37 @@ fn a_match_leases_its_whole_run() {
 }
 
 #[test]
-fn a_get_of_the_leading_run_stops_at_the_first_absent_block() {
-    let mut walk = Walk::pages(4);
-    assert_eq!(walk.put(Walk::block(1, 1)), STORED);
-    assert_eq!(walk.put(Walk::block(3, 1)), STORED);
-    for (leading_only, expected) in [(true, [true, false, false]), (false, [true, false, true])] {
-        let keys = vec![key(1), key(2), key(3)];
+fn only_reading_a_block_is_a_use_of_it() {
+    for is_use in [false, true] {
+        let mut walk = Walk::pages(2);
+        assert_eq!(walk.put(Walk::block(1, 1)), STORED);
+        assert_eq!(walk.put(Walk::block(2, 1)), STORED);
+        assert!(walk.holds(1));
         let lent = walk.event(Event::Get {
             ticket: TICKET,
-            keys,
-            leading_only,
+            keys: vec![key(7), key(1)],
+            is_use,
             term: Term::Held,
         });
         let [Effect::Lent { blocks, .. }] = &lent[..] else {
             panic!("{lent:?}")
         };
-        assert_eq!(
-            blocks.iter().map(Option::is_some).collect::<Vec<_>>(),
-            expected
-        );
+        assert!(matches!(blocks[..], [None, Some(_)]));
+        assert_eq!(walk.shard.counted.hits, u64::from(is_use));
     }
+}
+
+#[test]
+fn storing_a_block_again_can_pin_it() {
+    let mut walk = Walk::pages(2);
+    let mut block = Walk::block(1, 1);
+    assert_eq!(walk.put(block), STORED);
+    block.retain.pin = Pin::Soft;
+    assert_eq!(walk.put(block), Effect::Known { ticket: TICKET });
+    for number in 2..6 {
+        assert_eq!(walk.put(Walk::block(number, 1)), STORED);
+    }
+    assert!(walk.holds(1));
 }
 
 #[test]

@@ -79,6 +79,7 @@ proptest! {
                 if let Some(deepest) = expected.checked_sub(1) {
                     // In the model's terms the whole prefix is used; a block without its parent linked is walked to singly.
                     model.touch(chain[deepest]);
+                    walk.event(Event::Touch { keys: vec![key(chain[deepest])] });
                 }
                 let chain = chain.into_iter().map(key).collect();
                 let matched = walk.event(Event::Match { ticket: TICKET, chain, lease: None });

@@ -122,8 +122,12 @@ async fn a_chain_that_is_read_piece_by_piece_is_read_ahead() {
     let chain = chain_at(&rig, B, 0, 12);
     rig.put_chain(B, &chain).await;
     rig.until_listed(&chain, 1).await;
-    // The first reader teaches what follows what; its second fetch of a block would copy it anyway.
-    rig.reads_all(A, &chain).await;
+    // Asking whether they are there teaches what follows what.
+    let domain = rig.domain(A, 1);
+    let asked = rig.members[A]
+        .router
+        .exists(&domain, &chain, None, rig.deadline(A));
+    assert_eq!(asked.await.unwrap().prefix_blocks(), 12);
     rig.reads_all(A, &chain[..2]).await;
     report(&rig, A, |report| report.read_ahead.stored_blocks >= 2).await;
     assert!(rig.held(A, &chain[2..4]).await == 2);

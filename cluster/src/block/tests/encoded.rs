@@ -58,7 +58,7 @@ fn chain_from(rig: &Rig, encoding: Encoding, seed: u32, blocks: u32) -> Vec<Bloc
     };
     let domain = rig.domain(A, 1).for_numbers(encoding);
     let tokens = (0..blocks * TOKENS).map(|place| if place == 0 { seed } else { place });
-    KeySpace::new(&domain, &inputs).chain(&tokens.collect::<Vec<_>>())
+    in_long_runs(KeySpace::new(&domain, &inputs).chain(&tokens.collect::<Vec<_>>()))
 }
 
 /// A chain whose first run belongs to a node.

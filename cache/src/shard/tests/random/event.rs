@@ -9,7 +9,6 @@ fn keys_of(numbers: &[usize]) -> Vec<BlockKey> {
 
 impl Player {
     /// The event of a step other than `Wait`.
-    #[expect(clippy::too_many_lines, reason = "one arm a step, and nothing else")]
     pub(super) fn event(&mut self, step: &Step) -> Event {
         let ticket = Ticket(self.ticket);
         match step.clone() {
@@ -21,14 +20,10 @@ impl Player {
                     lease: term,
                 }
             }
-            Step::Get {
-                keys,
-                leading_only,
-                term,
-            } => Event::Get {
+            Step::Get { keys, is_use, term } => Event::Get {
                 ticket,
                 keys: keys_of(&keys),
-                leading_only,
+                is_use,
                 term,
             },
             Step::Reserve {

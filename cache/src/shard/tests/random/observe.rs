@@ -25,15 +25,8 @@ impl Player {
                 assert!(lease.is_none() || term.is_some());
                 self.run_leases.extend(*lease);
             }
-            (
-                Step::Get {
-                    keys,
-                    leading_only,
-                    term,
-                },
-                Effect::Lent { blocks, .. },
-            ) => {
-                self.observe_lent(keys, *leading_only, *term, blocks);
+            (Step::Get { keys, term, .. }, Effect::Lent { blocks, .. }) => {
+                self.observe_lent(keys, *term, blocks);
             }
             (
                 Step::Reserve { of, .. },
@@ -158,23 +151,14 @@ impl Player {
         }
     }
 
-    fn observe_lent(
-        &mut self,
-        keys: &[usize],
-        leading_only: bool,
-        term: Term,
-        lent: &[Option<Lent>],
-    ) {
+    fn observe_lent(&mut self, keys: &[usize], term: Term, lent: &[Option<Lent>]) {
         assert_eq!(lent.len(), keys.len());
-        let mut has_missed = false;
         for (of, lent) in keys.iter().zip(lent) {
             let Some(lent) = lent else {
                 let is_full = self.shard.leases.claims() >= 12;
-                assert!(is_full || leading_only && has_missed || !self.blocks.contains_key(of));
-                has_missed = true;
+                assert!(is_full || !self.blocks.contains_key(of));
                 continue;
             };
-            assert!(!leading_only || !has_missed, "lent behind the leading run");
             assert_eq!(
                 lent.header,
                 self.form_of(*of),

@@ -16,7 +16,7 @@ pub(super) enum Step {
     },
     Get {
         keys: Vec<usize>,
-        leading_only: bool,
+        is_use: bool,
         term: Term,
     },
     Reserve {
@@ -74,7 +74,7 @@ fn block_steps() -> BoxedStrategy<Step> {
         4 => (0..KEYS, 0..3_usize, proptest::option::weighted(0.3, terms()))
             .prop_map(|(of, skip, term)| Step::Match { of, skip, term }),
         3 => (keys(), any::<bool>(), terms())
-            .prop_map(|(keys, leading_only, term)| Step::Get { keys, leading_only, term }),
+            .prop_map(|(keys, is_use, term)| Step::Get { keys, is_use, term }),
         8 => reserve.prop_map(|(of, arena, pin, ttl_ms, term, flaw)| Step::Reserve {
             of, arena: if flaw < 20 { 0 } else { arena }, retain: Retain { pin, ttl_ms, leeway: Leeway::numbered(flaw % 3) }, term, is_malformed: flaw == 29,
         }),
