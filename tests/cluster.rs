@@ -132,6 +132,19 @@ impl TestCluster {
         Ok(at)
     }
 
+    /// Starts a node that knows no seeds and waits to be told where to join.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn add_waiting(&mut self) -> Result<usize> {
+        let at = self.place()?;
+        let arguments = arguments(&self.options, self.process(at)?, false, &[]);
+        let process = self.process_mut(at)?;
+        process.configure(arguments);
+        process.spawn()?;
+        Ok(at)
+    }
+
     /// Starts a node again, on the data that it has.
     ///
     /// # Errors

@@ -189,9 +189,14 @@ impl Director {
     /// Addresses, when somebody moved or a while has passed.
     fn follow_members(&mut self, view: &View) {
         let directed = &self.directed;
-        let members: Vec<(NodeId, u64)> = view
-            .members()
-            .present()
+        // Who left is spoken with until consensus has let go of it: its vote may have to be handed over.
+        let raft = directed.consensus.status();
+        let is_gone = |node| {
+            let record = view.members().get(node);
+            record.is_some_and(|record| record.state == MemberState::Left) && !raft.knows(node)
+        };
+        let spoken_with = || view.members().iter().filter(|(node, _)| !is_gone(*node));
+        let members: Vec<(NodeId, u64)> = spoken_with()
             .map(|(node, record)| (node, record.changed_index))
             .collect();
         let now_ms = directed.clock.now().0;
@@ -207,19 +212,15 @@ impl Director {
             mesh.set_peers(others);
         }
         if let Some(lanes) = &directed.lanes {
-            let others = view
-                .members()
-                .present()
-                .filter(|(node, _)| *node != directed.me);
+            let others = spoken_with().filter(|(node, _)| *node != directed.me);
             let (mut control, mut bulk) = (BTreeMap::new(), BTreeMap::new());
             for (node, record) in others {
                 control.insert(node, record.addresses.control.clone());
                 bulk.insert(node, record.addresses.bulk.clone());
             }
-            // Who left is not spoken with any more, on connections that stand neither.
+            // Who is gone is not spoken with any more, on connections that stand neither.
             for peer in lanes.quic.peers() {
-                let record = view.members().get(peer.node);
-                if record.is_some_and(|record| record.state == MemberState::Left) {
+                if is_gone(peer.node) {
                     lanes.quic.forget(peer.node);
                     lanes.bulk.forget(peer.node);
                 }

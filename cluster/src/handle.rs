@@ -138,6 +138,23 @@ impl ClusterHandle {
         domains.key(ultrakv_config::DEFAULT_SERVICE, purpose)
     }
 
+    /// A domain for entries that the nodes keep for one purpose of their own: no caller can name it, and no purge or quota touches it.
+    /// None before the cluster is founded.
+    #[must_use]
+    pub fn own_domain(&self, purpose: &'static str) -> Option<Domain> {
+        let secret = ultrakv_cache::DomainSecret::from_bytes(self.key(purpose)?);
+        // Entries lie in no arena, so any will do.
+        let arena = self
+            .domain(ultrakv_config::DEFAULT_SERVICE, None)
+            .ok()?
+            .arena;
+        Some(Domain::new(
+            secret.effective(0, b""),
+            arena,
+            ultrakv_actors::DomainTag(secret.tag(0)),
+        ))
+    }
+
     /// How blocks of a service are stored.
     #[must_use]
     pub fn encoding(&self, service: &str) -> Encoding {

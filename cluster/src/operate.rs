@@ -181,7 +181,7 @@ impl ClusterHandle {
         let view = self.inner.directed.consensus.view();
         let mut jobs: Vec<_> = view.jobs().iter().collect();
         jobs.sort_by_key(|job| std::cmp::Reverse((job.created_unix_ms, job.id)));
-        jobs.into_iter().map(JobReport::of).collect()
+        jobs.into_iter().map(|job| self.report(job)).collect()
     }
 
     /// One job.
@@ -190,7 +190,7 @@ impl ClusterHandle {
     /// When no such job is remembered.
     pub fn job(&self, id: JobId) -> Result<JobReport, OperateError> {
         let view = self.inner.directed.consensus.view();
-        let job = view.jobs().get(id).map(JobReport::of);
+        let job = view.jobs().get(id).map(|job| self.report(job));
         job.ok_or(OperateError::UnknownJob(id))
     }
 
@@ -310,13 +310,25 @@ impl ClusterHandle {
             };
             return Err(OperateError::NoSeed { reason });
         }
+        // Its job is made some agreements later, once it is up.
+        let is_mine =
+            |job: &JobReport| job.kind == JobKind::Join && job.node_id == Some(directed.me);
+        let is_taken_in = || {
+            let view = directed.consensus.view();
+            let counts = view.slots().counts().get(&directed.me);
+            counts.is_some_and(|counts| counts.target_owned + counts.target_following > 0)
+                || self
+                    .jobs()
+                    .iter()
+                    .any(|job| is_mine(job) && !job.state.is_over())
+        };
+        self.until(is_taken_in, deadline).await?;
         let view = directed.consensus.view();
-        let mut jobs = self.jobs().into_iter();
         Ok(JoinReport {
             node_id: directed.me,
             cluster,
             members: u32::try_from(view.members().present().count()).unwrap_or(u32::MAX),
-            job: jobs.find(|job| job.node_id == Some(directed.me)),
+            job: self.jobs().into_iter().find(is_mine),
         })
     }
 
@@ -514,7 +526,47 @@ impl ClusterHandle {
         let boot = boot.ok_or(OperateError::UnknownNode(node))?;
         let life = Incarnation { node, boot };
         self.agree(Command::MemberLeave { life }, deadline).await?;
+        self.until(|| !self.has_left_with_a_vote(node), deadline)
+            .await?;
         Ok(self.layout())
+    }
+
+    /// Whether stopping a node that left could still cost the others their majority.
+    fn has_left_with_a_vote(&self, node: NodeId) -> bool {
+        self.member(node).is_err() && self.inner.directed.consensus.status().has_voter(node)
+    }
+
+    /// A job as operators see it: one after which a node leaves lasts until that node may be switched off.
+    fn report(&self, job: &Job) -> JobReport {
+        let mut report = JobReport::of(job);
+        if let (JobState::Done, true, Some(node)) = (report.state, report.leave, report.node_id) {
+            let view = self.inner.directed.consensus.view();
+            if view.leaving(node).is_some() || self.has_left_with_a_vote(node) {
+                report.state = JobState::Running;
+                "the node is leaving".clone_into(&mut report.reason);
+            }
+        }
+        report
+    }
+
+    /// Waits until something holds of what was agreed on.
+    async fn until(
+        &self,
+        holds: impl Fn() -> bool,
+        deadline: Deadline,
+    ) -> Result<(), RequestError> {
+        let directed = &self.inner.directed;
+        let mut changes = directed.consensus.changes();
+        while !holds() {
+            let left = directed.clock.remaining(deadline);
+            if left.is_zero() {
+                return Err(RequestError::Deadline);
+            }
+            if let Ok(Err(_)) = tokio::time::timeout(left.min(STEP), changes.changed()).await {
+                return Err(RequestError::Stopped);
+            }
+        }
+        Ok(())
     }
 
     /// Has one command agreed on, and waits until this node sees what it did.

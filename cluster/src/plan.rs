@@ -158,6 +158,7 @@ fn member(settings: &ClusterSettings, data: PathBuf) -> Option<MemberPlan> {
         },
         blocks: BlockOptions {
             copies: wide(settings.block_copies),
+            copy_on_second_hit: settings.copy_on_second_hit,
             repair_after_ms: delay_ms,
             move_bytes_per_s: settings.move_bytes_per_second,
             ..BlockOptions::default()

@@ -261,7 +261,7 @@ impl ClusterHandle {
         let role = |node: NodeId| {
             if raft.leader == Some(node) {
                 Role::Leader
-            } else if raft.voters.iter().any(|voter| voter.node == node) {
+            } else if raft.has_voter(node) {
                 Role::Voter
             } else {
                 Role::Learner
@@ -316,11 +316,12 @@ impl ClusterHandle {
             .collect();
         let status = self.status();
         let is_up = self.is_up();
-        let state = status
-            .members
-            .iter()
-            .find(|member| member.node_id == status.node_id)
-            .map_or("no member", |member| word(member.state));
+        let mut members = status.members.iter();
+        let me = members.find(|member| member.node_id == status.node_id);
+        let state = me.map_or("no member", |member| word(member.state));
+        // A member that started again is taken back by a majority, so the first one after a power cut lacks nothing else.
+        let awaits_quorum =
+            !status.quorum.held && me.is_some_and(|me| me.boot_id != self.boot_id());
         vec![
             Check {
                 name: "actors",
@@ -335,7 +336,7 @@ impl ClusterHandle {
             Check {
                 name: "member",
                 ok: is_up && status.phase_reason.is_empty(),
-                entries_only: false,
+                entries_only: awaits_quorum,
                 detail: match status.phase_reason.as_str() {
                     "" => format!("{}, {state}", status.phase),
                     reason => format!("{}, {state}: {reason}", status.phase),

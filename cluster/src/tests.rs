@@ -510,6 +510,7 @@ async fn a_member_that_is_to_leave_does_so_though_it_started_again_on_the_way() 
             .iter()
             .any(|node| node.node_id == third)
     };
-    members::until("it left", || !is_there()).await;
-    assert_eq!(first.job(drain.id).unwrap().state, JobState::Done);
+    let is_done = || first.job(drain.id).unwrap().state == JobState::Done;
+    members::until("its job is done", is_done).await;
+    assert!(!is_there());
 }

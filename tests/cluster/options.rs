@@ -25,7 +25,7 @@ pub struct Options {
     pub name: String,
     /// Settings of every node, as `--set` takes them.
     pub settings: Vec<String>,
-    /// The model's folder; without one, the reference model.
+    /// The model's folder; without one, the built-in model.
     pub model: Option<PathBuf>,
     /// Where the nodes sit, in order; loopback addresses when there are no more.
     pub seats: Vec<Seat>,
@@ -165,7 +165,7 @@ pub(super) fn arguments(
     ];
     if founds {
         own.push("cluster.found=true".to_owned());
-    } else {
+    } else if !seeds.is_empty() {
         own.push(format!("cluster.join={}", seeds.join(",")));
     }
     if let Some(model) = &options.model {

@@ -78,13 +78,23 @@ impl Aim {
         let calm = running
             .into_iter()
             .filter(|at| who.is_none() || *at != victim);
-        Ok(Self {
+        let mut aim = Self {
             blow,
             victim,
             calm: calm.collect(),
             leader,
             before,
-        })
+        };
+        if let Blow::Cut(cut) = blow {
+            // Who is cut off from the leader serves no entries until that heals.
+            let far = match aim.shape(cut, cluster)? {
+                Shape::OneWay { from, to } => vec![from, to],
+                Shape::Bridge { right, .. } => right,
+                _ => Vec::new(),
+            };
+            aim.calm.retain(|at| *at == leader || !far.contains(at));
+        }
+        Ok(aim)
     }
 
     /// Whether the fault makes others take over, so that it lasts until they have.
@@ -152,8 +162,8 @@ impl Aim {
             within: SILENT_FOR,
             ..stage.cluster.process(self.victim)?.admin()
         };
-        let held = watcher.hold();
         let answered = door.call("GET", "/livez", &[], b"").is_ok();
+        let held = watcher.hold();
         let leader = stage.cluster.leader();
         watcher.end();
         stage.cluster.process_mut(self.victim)?.resume()?;

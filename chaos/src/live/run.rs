@@ -27,7 +27,7 @@ const LOAD_KEYS: u32 = 24;
 /// Probed entries are looked for from here on in a round's numbers.
 const PROBE_KEYS_FROM: u32 = 100;
 /// Blocks that the probes of one round read.
-const BLOCKS: usize = 8;
+const BLOCKS: usize = 24;
 /// Bytes of each.
 const BLOCK_BYTES: usize = 32 * 1024;
 /// How long a load client waits for an answer.
@@ -77,7 +77,10 @@ struct Played {
 /// When the stage cannot be built; whatever goes wrong later is in the report.
 pub fn run(setup: &Setup, told: &mut dyn FnMut(&Round)) -> Result<Report> {
     let scenario = setup.scenario;
-    let mut options = Options::default().set("cluster.block_copies=2");
+    // Doors keep nothing that they fetch: readers have to get past a holder that is hit, every time.
+    let mut options = Options::default()
+        .set("cluster.block_copies=2")
+        .set("cluster.copy_on_second_hit=false");
     options.settings.extend(setup.settings.iter().cloned());
     let spare = usize::from(scenario.blows.contains(&Blow::Churn));
     let mut stage = Stage::build(setup.nodes, spare, scenario.ground, options, setup.seed)?;
@@ -357,7 +360,7 @@ impl Scene {
     }
 }
 
-/// Stores the round's blocks and reads each twice at every door, so that there are copies.
+/// Stores the round's blocks and reads each at every door.
 fn spread_blocks(names: &[String], seed: u64, doors: &Doors) -> Result<()> {
     let traffic = doors.traffic();
     for (name, door) in names.iter().zip(traffic.iter().cycle()) {
@@ -365,7 +368,7 @@ fn spread_blocks(names: &[String], seed: u64, doors: &Doors) -> Result<()> {
             bail!("block {name} was not stored");
         }
     }
-    for name in names.iter().chain(names) {
+    for name in names {
         for door in &traffic {
             // A miss is allowed here: the probes wait until it is there.
             let _missed = !read_block(seed, name, BLOCK_BYTES, *door)?;

@@ -120,7 +120,14 @@ impl Scenario {
         } else {
             dice.pick(self.blows)
         };
-        Some((*blow?, dice.between(self.hold_ms.0, self.hold_ms.1)))
+        // However few rounds there are, both ends of the range are among them.
+        let (least, most) = self.hold_ms;
+        let hold_ms = match round {
+            1 => least,
+            2 => most,
+            _ => dice.between(least, most),
+        };
+        Some((*blow?, hold_ms))
     }
 }
 
@@ -197,6 +204,9 @@ const DAMAGED: Disorder = Disorder {
     loss_ppm: 30_000,
 };
 
+/// So few faults come in turn, so that a short run meets each.
+const IN_TURN_MAX: usize = 3;
+
 const fn scenario(
     name: &'static str,
     shows: &'static str,
@@ -210,7 +220,7 @@ const fn scenario(
         shows,
         ground,
         blows,
-        in_turn: false,
+        in_turn: blows.len() <= IN_TURN_MAX,
         hold_ms,
         rounds: 5,
         promise,
@@ -298,16 +308,16 @@ pub const SCENARIOS: &[Scenario] = &[
         "one direction only, to or from the leader",
         HOSTS,
         &[Blow::Cut(Cut::LeaderUnheard), Blow::Cut(Cut::LeaderDeaf)],
-        (2_000, 6_000),
-        SAFETY,
+        (4_000, 6_000),
+        CUT_OFF,
     ),
     scenario(
         "cut-bridge",
         "two sides that one node in the middle hears",
         HOSTS,
         &[Blow::Cut(Cut::Bridge)],
-        (2_000, 6_000),
-        SAFETY,
+        (4_000, 6_000),
+        CUT_OFF,
     ),
     scenario(
         "loss",

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
+
 use super::Directed;
 use crate::NodeId;
 use crate::book::resolve;
@@ -119,15 +121,17 @@ impl Directed {
             .as_ref()
             .ok_or("this node has no certificates to join a cluster with")?;
         let deadline = self.clock.deadline(TRY_WITHIN);
-        let mut reasons = Vec::new();
-        let mut via = Vec::new();
-        for seed in seeds {
-            for address in resolve(seed).await {
-                match lanes.quic.introduce(address, deadline).await {
-                    Ok(node) => {
-                        via.push(node);
-                        break;
-                    }
+        // All at once: seeds that are silent must not use up the time of one that answers.
+        let dialled = seeds.iter().map(|seed| async move {
+            let addresses = resolve(seed).await.into_iter();
+            let met = addresses.map(|address| lanes.quic.introduce(address, deadline));
+            (seed, join_all(met).await)
+        });
+        let (mut via, mut reasons) = (Vec::new(), Vec::new());
+        for (seed, met) in join_all(dialled).await {
+            for met in met {
+                match met {
+                    Ok(node) => via.push(node),
                     Err(error) => reasons.push(format!("{seed}: {error}")),
                 }
             }

@@ -18,6 +18,8 @@ use super::watchdog::{Sight, Watchdog};
 const CHANGE_MAX: Duration = Duration::from_secs(10);
 /// How often the log's length is looked at.
 const CUT_EVERY: Duration = Duration::from_millis(500);
+/// Moments at which members make their snapshots, within the last quarter of what may be logged.
+const CUT_TURNS: u64 = 5;
 
 impl Inner {
     /// Watches for the end of consensus, and for a leader that no majority answers.
@@ -80,9 +82,18 @@ impl Inner {
         let mut changes = self.published.changes();
         while changes.changed().await.is_ok() {
             let logged_bytes = self.published.logged_bytes();
-            let is_due = logged_bytes >= self.snapshots.log_bytes_min
-                && logged_bytes >= self.published.state_bytes();
-            if is_due {
+            let due_bytes = self
+                .snapshots
+                .log_bytes_min
+                .max(self.published.state_bytes());
+            // All have logged the same, and a majority should never be busy with snapshots: each is due a little before the last.
+            let view = self.published.view();
+            let turn = view
+                .members()
+                .present()
+                .zip((0..CUT_TURNS).cycle())
+                .find_map(|((node, _), turn)| (node == self.id.node).then_some(turn));
+            if logged_bytes >= due_bytes - due_bytes / 4 / CUT_TURNS * turn.unwrap_or(0) {
                 tracing::info!(logged_bytes, "a snapshot of the metadata is made");
                 if self.raft.trigger().snapshot().await.is_err() {
                     return;
@@ -140,6 +151,8 @@ impl Consensus {
             Step::Vote(voters) => raft.change_membership(voters.clone(), true).await,
             Step::Learn(id) => raft.add_learner(*id, self.addresses(*id), false).await,
             Step::Forget(id) => {
+                // Time for it to hear that it has left: an operator may be waiting at its door.
+                tokio::time::sleep(self.inner.rules.every).await;
                 let change = ChangeMembers::RemoveNodes(BTreeSet::from([*id]));
                 raft.change_membership(change, true).await
             }

@@ -65,3 +65,15 @@ pub struct RaftStatus {
     /// Why consensus stopped; the node must then stop too.
     pub fatal: Option<String>,
 }
+
+impl RaftStatus {
+    /// Whether a majority may need this node.
+    pub(crate) fn has_voter(&self, node: NodeId) -> bool {
+        self.voters.iter().any(|id| id.node == node)
+    }
+
+    /// Whether the log is sent to this node.
+    pub(crate) fn knows(&self, node: NodeId) -> bool {
+        self.has_voter(node) || self.learners.iter().any(|id| id.node == node)
+    }
+}

@@ -73,7 +73,13 @@ pub(super) const KEYS: &[Key] = &[
         "cluster.block_copies",
         count(COPIES_MAX),
         cluster.block_copies,
-        "Copies of a block when it is stored; one that is read again gets a second."
+        "Copies of a block when it is stored."
+    ),
+    setting!(
+        "cluster.copy_on_second_hit",
+        Kind::Flag,
+        cluster.copy_on_second_hit,
+        "Whether a node keeps a copy of a block that it fetches for the second time: fewer hops, for room that other blocks could have."
     ),
     setting!(
         "cluster.bulk_plain",

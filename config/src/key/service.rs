@@ -83,7 +83,7 @@ const KEYS: &[ServiceKey] = &[
         "priority",
         Kind::Choice(PRIORITIES),
         priority,
-        "The place in the queue of the service's generations, where a request does not say: critical, high, normal, low or background."
+        "The place in the queue of the service's generations, where a request does not say: critical, high, normal, low or background. Without a weight it gives that too: 400, 200, 100, 50 or 25."
     ),
     setting!(
         "requests_concurrent_max",

@@ -31,6 +31,8 @@ pub struct ClusterSettings {
     pub copies: u32,
     /// Copies of each block at its first commit.
     pub block_copies: u32,
+    /// Whether a node keeps what it fetches for the second time.
+    pub copy_on_second_hit: bool,
     /// Whether block bytes travel without TLS.
     pub bulk_plain: bool,
     /// Between two heartbeats of the Raft leader.
@@ -68,6 +70,7 @@ impl Default for ClusterSettings {
             zone: None,
             copies: 3,
             block_copies: 1,
+            copy_on_second_hit: true,
             bulk_plain: false,
             heartbeat_ms: 60,
             election_ms_min: 200,

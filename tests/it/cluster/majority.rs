@@ -43,8 +43,7 @@ fn without_a_majority_a_node_says_so_and_serves_blocks_alone() {
         "--token-file",
         &token,
     ];
-    let status = ultrakv(&words, &[], FAILS_OVER_WITHIN);
-    let status = status.expect("it runs");
+    let status = ultrakv(&words, &[], FAILS_OVER_WITHIN).expect("it runs");
     assert_eq!(status.code, Some(5), "{}{}", status.out, status.err);
 
     assert_eq!(
@@ -81,6 +80,7 @@ fn without_a_majority_a_node_says_so_and_serves_blocks_alone() {
             "{name}"
         );
     }
+    starts_again_alone(&mut cluster, &admin);
 }
 
 #[test]
@@ -114,4 +114,18 @@ fn a_job_goes_on_when_the_leader_that_saw_to_it_is_lost() {
     cluster.restart(leader).expect("it comes back");
     written.extend(write_entries(&cluster, "later", 8));
     assert_all_there(&cluster, &written);
+}
+
+/// As after a power cut, where the next node is started once the first says that it is there.
+fn starts_again_alone(cluster: &mut TestCluster, admin: &Door) {
+    for at in cluster.running() {
+        let node = cluster.process_mut(at).expect("a node");
+        node.kill().expect("killed");
+    }
+    let first = cluster.process_mut(0).expect("a node");
+    first.spawn().expect("it starts");
+    eventually("the first to start lets the others follow", || {
+        let told = admin.call("GET", "/readyz?degraded=ok", &[], b"").ok()?;
+        (told.status == 200).then_some(())
+    });
 }

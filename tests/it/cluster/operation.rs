@@ -9,8 +9,8 @@ struct Operator {
 }
 
 impl Operator {
-    fn of(cluster: &TestCluster) -> Self {
-        let admin = cluster.process(0).expect("a node").admin();
+    fn at(cluster: &TestCluster, at: usize) -> Self {
+        let admin = cluster.process(at).expect("a node").admin();
         let token = cluster.root().expect("a folder").join("operator-token");
         std::fs::write(&token, admin.token.as_deref().expect("a token")).expect("written");
         Self {
@@ -54,7 +54,7 @@ fn a_throttled_rebalance_takes_its_time_and_a_cancelled_one_stops() {
         put(&door(&cluster, at), &entry(name), &value);
         written.insert(name.clone(), value.clone());
     }
-    let operator = Operator::of(&cluster);
+    let operator = Operator::at(&cluster, 0);
     operator.json(&["node", "drain", "n4", "--wait"]);
 
     // At this rate the entries alone would take many minutes.
@@ -137,4 +137,39 @@ fn a_member_that_cannot_start_is_refused_before_its_model_is_read() {
     assert!(no_folder.contains("error[data_folder]"), "{no_folder}");
     let good = start(&at("good"), &at("data"));
     assert!(good.contains("loading the model"), "{good}");
+}
+
+/// Each command is over only when what it was for is: the only voter is switched off the moment it has left.
+#[test]
+fn one_node_takes_the_place_of_another_by_the_command_line() {
+    let _alone = alone();
+    let mut cluster = TestCluster::start(1, Options::default().patient()).expect("a cluster");
+    let written = write_entries(&cluster, "handed-on", 12);
+    let silent = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").expect("a port"));
+    let [one, two] = silent
+        .each_ref()
+        .map(|seed| seed.local_addr().expect("bound").to_string());
+    let ways: [&[&[&str]]; 2] = [
+        &[&["node", "drain", "--leave", "--wait"]],
+        &[&["node", "drain", "--wait"], &["node", "leave"]],
+    ];
+    for (old, way_out) in ways.into_iter().enumerate() {
+        let new = cluster.add_waiting().expect("a node");
+        let seed = cluster.process(old).expect("a node").seat().cluster;
+        let join = ["node", "join", &one, &two, &seed.to_string(), "--wait"];
+        let job = Operator::at(&cluster, new).json(&join);
+        assert_eq!(job["state"], "done", "{job}");
+        for command in way_out {
+            Operator::at(&cluster, old).json(command);
+        }
+        let process = cluster.process_mut(old).expect("a node");
+        process.kill().expect("killed");
+        for (name, value) in &written {
+            let read = eventually("the entry is served", || {
+                let read = door(&cluster, new).call("GET", &entry(name), &[], b"");
+                read.ok().filter(|read| read.status != 503)
+            });
+            assert_eq!(&read.body, value);
+        }
+    }
 }

@@ -89,8 +89,11 @@ impl Store for BoxStore<'_, '_> {
     fn has_room(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
         let ahead_bytes = u64::try_from(ahead_bytes).unwrap_or(u64::MAX);
         let ahead_bytes = ahead_bytes.saturating_add(self.promised_bytes);
-        self.entries
-            .has_room(self.at, &place(key), value_bytes, ahead_bytes)
+        let place = place(key);
+        self.entries.is_within_share(self.at, &place, value_bytes)
+            && self
+                .entries
+                .has_room(self.at, &place, value_bytes, ahead_bytes)
     }
 
     fn room_bytes(&self) -> u64 {

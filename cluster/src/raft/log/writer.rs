@@ -5,8 +5,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -21,6 +22,8 @@ const QUEUE_MAX: usize = 256;
 const GROUP_MAX: usize = 64;
 /// Leftovers that are removed in one step: a job that comes meanwhile waits for them.
 const LEFTOVERS_STEP: usize = 16;
+/// Between two such steps: this thread goes ahead of others, and would keep a core from them until thousands are gone.
+const LEFTOVERS_REST: Duration = Duration::from_millis(5);
 /// Buckets of the histogram: bucket n holds flushes of less than 2^n µs.
 const BUCKETS: usize = 32;
 
@@ -166,10 +169,10 @@ impl Leftovers {
     /// The next job; removes while there is none.
     fn until_job(&mut self, disk: &dyn Disk, jobs: &Receiver<Job>) -> Option<Job> {
         while !self.0.is_empty() {
-            match jobs.try_recv() {
+            match jobs.recv_timeout(LEFTOVERS_REST) {
                 Ok(job) => return Some(job),
-                Err(TryRecvError::Disconnected) => return None,
-                Err(TryRecvError::Empty) => {
+                Err(RecvTimeoutError::Disconnected) => return None,
+                Err(RecvTimeoutError::Timeout) => {
                     if let Err(error) = self.remove_some(disk) {
                         // The next write fails as well, and somebody waits for that.
                         tracing::warn!(%error, "purged items are left until the next start");
