@@ -152,8 +152,9 @@ routes:
   - route: GET /requests/{request_id}
     summary: {en: "What came of a request between systems, whichever node passed it on.", es: "Lo que resultó de una petición entre sistemas, la pasara el nodo que la pasara."}
     find: "request/{{ request.request_id }}"
-    action: reply
-    answer: "{{ found }}"
+    action: recall
+    with: {system: "{{ found.target_system }}", data: "{{ found }}"}
+    answer: "{{ result.data }}"
 
   - route: GET /statistics
     summary: {en: Sums of what this node has passed on since it started., es: Sumas de lo que este nodo ha pasado desde que arrancó.}

@@ -164,7 +164,7 @@ impl Door {
     /// Whether a request for `path` must prove who sends it. Signing in is how one gets a proof.
     #[must_use]
     pub(crate) fn asks_proof(self, path: &str) -> bool {
-        !self.is_public(path) && (self != Self::Http || path != login::PATH)
+        !self.is_public(path) && (self == Self::Admin || path != login::PATH)
     }
 
     /// The one service that the door is for; none where callers name theirs.

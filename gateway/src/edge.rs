@@ -3,7 +3,9 @@
 //! Whatever fails inside, a panic included, leaves here as a problem with the request's id, in the shape that the path speaks.
 //! Log lines and metrics name the route's pattern, never the path, so that keys and prompts stay out of both.
 
-mod trace;
+pub(crate) mod trace;
+
+use std::cell::Cell;
 
 use axum::extract::{FromRequestParts, MatchedPath, Request, State};
 use axum::http::request::Parts;
@@ -85,6 +87,15 @@ pub(crate) struct Edge {
     pub(crate) audit: Audit,
 }
 
+tokio::task_local! {
+    static IS_AUDITED: Cell<bool>;
+}
+
+/// Has the request that is being answered written down, for what its path does not show.
+pub(crate) fn audit_this() {
+    let _no_request = IS_AUDITED.try_with(|is_audited| is_audited.set(true));
+}
+
 /// The layer itself.
 pub(crate) async fn edge(State(edge): State<Edge>, mut request: Request, next: Next) -> Response {
     let stopwatch = edge.clock.stopwatch();
@@ -107,7 +118,10 @@ pub(crate) async fn edge(State(edge): State<Edge>, mut request: Request, next: N
     );
 
     let answer = trace::within(trace, &id, next.run(request));
-    let response = answer.instrument(span.clone()).await;
+    let answer = IS_AUDITED.scope(Cell::new(is_audited), async {
+        (answer.await, IS_AUDITED.with(Cell::get))
+    });
+    let (response, is_audited) = answer.instrument(span.clone()).await;
 
     let status = response.status();
     if is_audited || is_refusal(&response) {

@@ -337,6 +337,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         processor,
         tasks: tasks.clone(),
         webhooks: webhooks.clone(),
+        rates: RateGate::new(Door::Http, &settings, Arc::new(cluster.clone())),
         forwarder: Forwarder::new(cluster.clone()),
         cluster,
         engine,
@@ -392,14 +393,15 @@ impl Opener {
     fn open(&self, listening: ListeningDoor, door: Door, limits: Limits) -> OpenDoor {
         let service = self.state.catalogue.find(door.name());
         let (router, paths) = match (door, service) {
-            (Door::Service(_), Some(service)) => service::door::routes(service),
+            (Door::Service(_), Some(service)) => {
+                service::door::routes(service, &self.state.settings)
+            }
             _ => openapi::finish(door, door::routes(door)),
         };
         let clock = self.state.clock.clone();
-        let counting = Arc::new(self.state.cluster.clone());
         let stack = Stack {
             door,
-            rates: RateGate::new(door, &self.state.settings, counting),
+            rates: self.state.rates.at(door),
             access: self.access.clone(),
             limits,
             clock: clock.clone(),

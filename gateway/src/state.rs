@@ -15,6 +15,7 @@ use crate::auth::login::Desk;
 use crate::door::blocks::HeldLeases;
 use crate::forward::Forwarder;
 use crate::limits::Limits;
+use crate::limits::rate::RateGate;
 use crate::outbound::Outbound;
 use crate::process::Processor;
 use crate::server::OpenConnections;
@@ -55,6 +56,8 @@ pub struct AppState {
     pub(crate) desk: Desk,
     /// The bounds of the main door.
     pub(crate) limits: Limits,
+    /// How often clients may ask.
+    pub(crate) rates: RateGate,
     /// The services that have a profile.
     pub(crate) catalogue: Catalogue,
     /// Blocks that clients of HTTP hold between requests.

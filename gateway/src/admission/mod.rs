@@ -76,7 +76,11 @@ impl AdmissionPlan {
     pub fn from_settings(settings: &Settings, clock: Clock) -> Self {
         let size = |limit: u32| usize::try_from(limit).unwrap_or(usize::MAX);
         let weights = settings.services.iter().map(|(name, service)| {
-            let weight = service.weight.unwrap_or(WEIGHT_DEFAULT);
+            // Each step of urgency doubles it.
+            let priority = service.priority.as_deref().and_then(Priority::from_name);
+            let by_priority =
+                (WEIGHT_DEFAULT << Priority::Normal.step()) >> priority.unwrap_or_default().step();
+            let weight = service.weight.unwrap_or(by_priority);
             (name.clone(), weight)
         });
         Self {
@@ -126,6 +130,8 @@ pub(crate) struct Claim {
     pub(crate) deadline: Deadline,
     /// The longest foreseen wait with which it comes in; none for whoever waits as long as its deadline lets it.
     pub(crate) wait_max: Option<Duration>,
+    /// Whether it is a task's or a batch's. These are many and long, so together they leave one of several slots to who waits at a door.
+    pub(crate) is_unhurried: bool,
 }
 
 /// A waiter, as the actor sees it.
@@ -302,8 +308,13 @@ impl Admission {
         let pace = self.shared.pace.lock();
         let own = pace.forecast(claim.work);
         let mut before = Duration::ZERO;
+        let passes_unhurried = !claim.is_unhurried
+            && !self.shared.slots.lock().takes_unhurried()
+            && self.shared.slots_max > 1;
         queue.before(ticket, |waiter| {
-            before = before.saturating_add(pace.forecast(waiter.claim.work));
+            if !(passes_unhurried && waiter.claim.is_unhurried) {
+                before = before.saturating_add(pace.forecast(waiter.claim.work));
+            }
         });
         drop(pace);
         let wait = self.shared.slots.lock().wait(before, now);
@@ -336,24 +347,32 @@ impl Admission {
             }
         }
         while self.running() < self.shared.slots_max {
-            let Some((_, waiter)) = queue.pop() else {
+            let takes_unhurried = self.shared.slots.lock().takes_unhurried();
+            let next = queue.pop(|waiter| takes_unhurried || !waiter.claim.is_unhurried);
+            let Some((_, waiter)) = next else {
                 return;
             };
             let waited = waiter.waiting_for.elapsed();
             metrics::histogram!(WAITED).record(waited.as_secs_f64());
             metrics::histogram!(FORESEEN).record(waiter.foreseen.as_secs_f64());
-            let permit = self.permit(waiter.claim.work, waited, waiter.seat);
+            let permit = self.permit(waiter.claim, waited, waiter.seat);
             // A waiter that left in this instant gives the permit back by dropping it.
             let _left = waiter.reply.send(Ok(permit));
         }
     }
 
-    fn permit(&self, work: Work, waited: Duration, seat: OwnedSemaphorePermit) -> GenerationPermit {
+    fn permit(
+        &self,
+        claim: Claim,
+        waited: Duration,
+        seat: OwnedSemaphorePermit,
+    ) -> GenerationPermit {
+        let work = claim.work;
         let held = self.shared.pace.lock().forecast(work);
         let ends = self.shared.clock.deadline(held);
         GenerationPermit {
             admission: self.clone(),
-            slot: self.shared.slots.lock().take(ends),
+            slot: self.shared.slots.lock().take(ends, claim.is_unhurried),
             work,
             waited,
             running_for: self.shared.clock.stopwatch(),

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use crate::figures::float;
 
-/// Generations that are looked at before anybody is turned away.
-const OBSERVED_MIN: u32 = 16;
+/// Generations that are looked at before anybody is turned away. Few: until then a node that has just started lets a whole flood
+/// into its queue, to wait there in vain.
+const OBSERVED_MIN: u32 = 3;
 
 /// What is left of the past after one more generation.
 const PAST: f64 = 15.0 / 16.0;

@@ -127,12 +127,16 @@ impl<W> Queue<W> {
         }
     }
 
-    /// Takes the waiter whose turn it is.
-    pub(crate) fn pop(&mut self) -> Option<(Ticket, W)> {
-        let waiting = self.lines.values_mut();
-        let waiting = waiting.filter(|line| !line.waiters.is_empty());
-        let line = waiting.min_by_key(|line| line.account)?;
-        let (_, (ticket, waiter)) = line.waiters.pop_first()?;
+    /// Takes the waiter whose turn it is, of those that may begin now.
+    pub(crate) fn pop(&mut self, may_begin: impl Fn(&W) -> bool) -> Option<(Ticket, W)> {
+        let waiting = self.lines.values_mut().filter_map(|line| {
+            let (place, _) = line.waiters.iter().find(|(_, (_, one))| may_begin(one))?;
+            Some((*place, line))
+        });
+        let (place, line) = waiting.min_by_key(|(_, line)| line.account)?;
+        let (ticket, waiter) = line.waiters.remove(&place)?;
+        // Who was passed over saves nothing up.
+        line.account = line.account.max(self.stands_at);
         self.stands_at = line.account;
         line.account = line.account.saturating_add(ticket.time());
         Some((ticket, waiter))
@@ -201,7 +205,7 @@ mod tests {
             naive.retain(|(_, index)| !gone[*index]);
             naive.sort_by_key(|(priority, _)| *priority);
             prop_assert_eq!(queue.len(), naive.len());
-            let popped: Vec<usize> = std::iter::from_fn(|| queue.pop())
+            let popped: Vec<usize> = std::iter::from_fn(|| queue.pop(|_| true))
                 .map(|(_, index)| index)
                 .collect();
             let expected: Vec<usize> = naive.into_iter().map(|(_, index)| index).collect();
@@ -224,7 +228,7 @@ mod tests {
             }
             let mut got = vec![vec![0_f64; weights.len()]];
             for _ in 0..300 {
-                let (let_in, service) = queue.pop().unwrap();
+                let (let_in, service) = queue.pop(|_| true).unwrap();
                 let mut sums = got.last().unwrap().clone();
                 let tokens = f64::from(u32::try_from(let_in.tokens).unwrap());
                 sums[service] += tokens / f64::from(weights[service]);
@@ -258,7 +262,7 @@ mod tests {
                 queue.push(ticket(1 + turn % flooders, FLOOD, 0, 100), false);
             }
             for _ in 0..50 {
-                let (again, _) = queue.pop().unwrap();
+                let (again, _) = queue.pop(|_| true).unwrap();
                 queue.push(again, false);
             }
             for _ in 0..ahead {
@@ -273,7 +277,7 @@ mod tests {
             loop {
                 turns += 1;
                 prop_assert!(turns <= most, "still waiting after {} turns", turns);
-                let (again, is_ours) = queue.pop().unwrap();
+                let (again, is_ours) = queue.pop(|_| true).unwrap();
                 if is_ours {
                     break;
                 }
@@ -298,13 +302,13 @@ mod tests {
                 queue.push(weighed(*one), index);
                 // Some are let in while others come, so that accounts stand apart.
                 if index % 2 == 0 && index < gone {
-                    queue.pop();
+                    queue.pop(|_| true);
                 }
             }
             let mut foreseen = Vec::new();
             queue.before(&weighed(newcomer), |index| foreseen.push(*index));
             queue.push(weighed(newcomer), usize::MAX);
-            let popped = std::iter::from_fn(|| queue.pop()).map(|(_, index)| index);
+            let popped = std::iter::from_fn(|| queue.pop(|_| true)).map(|(_, index)| index);
             let mut before: Vec<usize> = popped.take_while(|index| *index < usize::MAX).collect();
             before.sort_unstable();
             foreseen.sort_unstable();
@@ -331,13 +335,13 @@ mod tests {
             queue.push(ticket(0, 1, 2, 100), 0);
         }
         for _ in 0..5 {
-            queue.pop();
+            queue.pop(|_| true);
         }
         for _ in 0..10 {
             queue.push(ticket(1, 1, 2, 100), 1);
         }
         let next: Vec<i32> = (0..6)
-            .filter_map(|_| queue.pop())
+            .filter_map(|_| queue.pop(|_| true))
             .map(|(_, of)| of)
             .collect();
         assert_eq!(next, [1, 0, 1, 0, 1, 0]);

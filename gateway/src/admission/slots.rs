@@ -1,6 +1,6 @@
 //! Who generates now, and when each is thought to be done: how long a newcomer would wait for a slot. It knows nothing of turns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ultrakv_actors::clock::{Deadline, Now};
@@ -12,6 +12,8 @@ pub(super) struct Slots {
     taken: u64,
     /// When each generation is thought to be done.
     ends: BTreeMap<u64, Deadline>,
+    /// Those that nobody waits for at a door.
+    unhurried: BTreeSet<u64>,
 }
 
 impl Slots {
@@ -21,18 +23,28 @@ impl Slots {
             slots_max: slots_max.max(1),
             taken: 0,
             ends: BTreeMap::new(),
+            unhurried: BTreeSet::new(),
         }
     }
 
     /// Takes a slot until it is freed; the answer names it.
-    pub(super) fn take(&mut self, ends: Deadline) -> u64 {
+    pub(super) fn take(&mut self, ends: Deadline, is_unhurried: bool) -> u64 {
         self.taken += 1;
         self.ends.insert(self.taken, ends);
+        if is_unhurried {
+            self.unhurried.insert(self.taken);
+        }
         self.taken
     }
 
     pub(super) fn free(&mut self, slot: u64) {
         self.ends.remove(&slot);
+        self.unhurried.remove(&slot);
+    }
+
+    /// Whether a free slot may go to work that nobody waits for.
+    pub(super) fn takes_unhurried(&self) -> bool {
+        self.unhurried.len() < (self.slots_max - 1).max(1)
     }
 
     /// Slots that are taken now.
@@ -77,10 +89,10 @@ mod tests {
         };
         check(&slots, 0, 0);
         check(&slots, 9, 3);
-        let first = slots.take(Deadline { at: Now(11_000) });
-        slots.take(Deadline { at: Now(3_000) });
+        let first = slots.take(Deadline { at: Now(11_000) }, false);
+        slots.take(Deadline { at: Now(3_000) }, false);
         check(&slots, 0, 0);
-        slots.take(Deadline { at: Now(5_000) });
+        slots.take(Deadline { at: Now(5_000) }, false);
         assert_eq!(slots.running(), 3);
         check(&slots, 0, 2);
         check(&slots, 2, 4);

@@ -56,6 +56,7 @@ fn claim(priority: Priority) -> Claim {
         },
         deadline: Deadline::NEVER,
         wait_max: None,
+        is_unhurried: false,
     }
 }
 
@@ -349,5 +350,28 @@ async fn a_node_with_a_free_slot_tries_however_slow_it_was() {
     let told = queue_up(&admission, "calm", brief).await.unwrap().await;
     assert!(told.unwrap_err().is_sent_away());
     drop(permit);
+    actor.stop(None);
+}
+
+#[tokio::test]
+async fn tasks_leave_a_slot_to_who_waits_at_a_door() {
+    let admission = house(2, 4);
+    let (actor, _task) = open(&admission).await;
+    let unhurried = Claim {
+        is_unhurried: true,
+        ..claim(Priority::Critical)
+    };
+    let task = || {
+        admission
+            .admit(admission.seat("bul").unwrap(), unhurried)
+            .boxed()
+    };
+    let first = task().await.unwrap();
+    let mut second = task();
+    assert!(poll_immediate(&mut second).await.is_none());
+    let caller = tokio::time::timeout(WITHIN, enter(&admission, Priority::Low));
+    let _caller = caller.await.expect("a slot was left").unwrap();
+    drop(first);
+    second.await.unwrap();
     actor.stop(None);
 }

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use ultrakv_actors::RequestError;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::{
     ClusterHandle, EntryError, EntryOptions, OnlyIf, TokenDigest, TokenStanding,
 };
-use ultrakv_config::DEFAULT_SERVICE;
 
 use crate::problem::Problem;
 
-/// What the salt of names that are heard once is derived for.
-const NAMES: &str = "ultrakv 2026-12 salt of the entries that signed requests are remembered by";
+/// What the domain of names that are heard once is derived for.
+const NAMES: &str = "ultrakv 2026-12 domain of the entries that signed requests are remembered by";
 /// How long the owner of a name may take to say whether it is new.
 const FIRST_WITHIN: Duration = Duration::from_secs(5);
 
@@ -47,9 +47,7 @@ impl Registry for ClusterHandle {
 
     fn is_first<'a>(&'a self, name: &'a str, seconds: u64) -> BoxFuture<'a, Result<bool, Problem>> {
         Box::pin(async move {
-            // No caller of the service can name these entries: the salt that they lie under is a key of the cluster.
-            let salt = Self::key(self, NAMES).map(|key| blake3::Hash::from_bytes(key).to_hex());
-            let domain = self.domain(DEFAULT_SERVICE, salt.as_deref())?;
+            let domain = self.own_domain(NAMES).ok_or(RequestError::Stopped)?;
             let options = EntryOptions {
                 class: EntryClass::Kept,
                 ttl_ms: Some(seconds * 1_000),

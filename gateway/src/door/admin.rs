@@ -123,7 +123,7 @@ struct ModelAnswer {
     parameters: Option<u64>,
     /// Tokens that fit into its context, where that is known.
     context_tokens: Option<usize>,
-    /// Whether it is the built-in reference model, whose text has no meaning.
+    /// Whether it is the seeded reference model, whose text has no meaning.
     reference: bool,
 }
 

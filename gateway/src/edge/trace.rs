@@ -10,6 +10,7 @@
 use std::future::Future;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use serde::{Deserialize, Serialize};
 use ultrakv_cluster::trace::{self, Origin};
 use uuid::Uuid;
 
@@ -67,6 +68,37 @@ pub(super) fn within<F: Future>(
         request: id.as_str().into(),
     };
     trace::within(origin, work)
+}
+
+/// The request that ordered work, kept with it for whichever node does it later.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OrderedBy {
+    traceparent: String,
+    request_id: String,
+}
+
+impl OrderedBy {
+    /// The request that this task works on; nobody where there is none.
+    pub(crate) fn current() -> Self {
+        trace::current().map_or_else(Self::default, |origin| Self {
+            traceparent: parent(&origin),
+            request_id: origin.request.to_string(),
+        })
+    }
+
+    /// Runs work as a further step of that request.
+    pub(crate) async fn resume<F: Future>(&self, work: F) -> F::Output {
+        let Some((trace, is_sampled)) = parse(&self.traceparent) else {
+            return work.await;
+        };
+        let origin = Origin {
+            trace,
+            span: step(),
+            flags: u8::from(is_sampled),
+            request: self.request_id.as_str().into(),
+        };
+        trace::within(origin, work).await
+    }
 }
 
 /// What a call says that is made for the request that this task works on: its trace and its id; nothing where there is none.

@@ -139,6 +139,47 @@ impl RateGate {
         })
     }
 
+    /// Counts a request that came in at another service's door against the service of this one.
+    ///
+    /// # Errors
+    /// 429 beyond the rate of its clients, or of all of them together.
+    pub(crate) async fn count_passed(&self, caller: &Caller) -> Result<(), Problem> {
+        let (Some(rates), Door::Service(service)) = (&self.rates, self.door) else {
+            return Ok(());
+        };
+        let (class, rate) = rates.of(self.door, "", service);
+        // Rates of the caller's own hold in place of the service's, and were counted at the door.
+        let of_client = buckets(caller, Measure::Requests)
+            .is_empty()
+            .then(|| (client(class, service, caller.identity.as_str()), rate));
+        for (client, rate) in of_client.into_iter().chain(self.of_all(service)) {
+            let allowance = self.counting.count(&client, rate).await;
+            if !allowance.is_granted {
+                self.note_limited(service.to_owned());
+                return Err(beyond(rate, allowance));
+            }
+        }
+        Ok(())
+    }
+
+    /// The same rates at another door.
+    pub(crate) fn at(&self, door: Door) -> Self {
+        Self {
+            door,
+            ..self.clone()
+        }
+    }
+
+    fn of_all(&self, service: &str) -> Option<Bucket> {
+        let rate = self.counting.rate_of_all(service)?;
+        Some((client("all", service, ""), rate))
+    }
+
+    fn note_limited(&self, service: String) {
+        let labels = [("door", self.door.name().to_owned()), ("service", service)];
+        metrics::counter!(LIMITED, &labels).increment(1);
+    }
+
     /// Counts a request against its client's rates, then against its service's; answers the one that decided, or else the one that has
     /// least left.
     async fn count(&self, claim: Claim) -> (Rate, Allowance) {
@@ -158,17 +199,15 @@ impl RateGate {
             }
         }
         if counted.1.is_granted
-            && let Some(rate) = self.counting.rate_of_all(&service)
+            && let Some((all, rate)) = self.of_all(&service)
         {
-            let all = self::client("all", &service, "");
             let of_all = self.counting.count(&all, rate).await;
             if !of_all.is_granted {
                 counted = (rate, of_all);
             }
         }
         if !counted.1.is_granted {
-            let labels = [("door", self.door.name().to_owned()), ("service", service)];
-            metrics::counter!(LIMITED, &labels).increment(1);
+            self.note_limited(service);
         }
         counted
     }

@@ -65,6 +65,7 @@ impl Journey {
             work: self.likely_work(),
             deadline: self.deadline,
             wait_max: self.wait_max,
+            is_unhurried: self.is_unhurried,
         };
         let permit = admission.admit(seat, claim).await?;
         let asked_us = elapsed_us(&self.stopwatch);

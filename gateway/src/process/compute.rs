@@ -47,6 +47,8 @@ pub(super) struct Journey {
     pub(super) deadline: Deadline,
     /// How long it may wait for a slot at most, besides.
     pub(super) wait_max: Option<Duration>,
+    /// Whether nobody waits for it at a door.
+    pub(super) is_unhurried: bool,
     /// What the tokens that are computed are taken out of.
     pub(super) quotas: Vec<Bucket>,
     /// Runs since the request arrived.
@@ -133,6 +135,7 @@ impl Journey {
             work: self.work(backend, &prompt).await,
             deadline: self.deadline,
             wait_max: self.wait_max,
+            is_unhurried: self.is_unhurried,
         };
         let permit = admission.admit(seat, claim).await?;
         Ok((permit, prompt))

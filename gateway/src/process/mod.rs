@@ -204,8 +204,7 @@ impl Processor {
         request: ProcessRequest,
         deadline: Deadline,
     ) -> Result<ProcessStream, ProcessError> {
-        let wait_max = self.inner.services.wait_max(&caller.service);
-        self.begin(caller, request, (deadline, wait_max)).await
+        self.begin(caller, request, deadline, false).await
     }
 
     /// As [`Processor::open`], for work that nobody waits for at a door: it takes its turn however long that lasts, up to its deadline.
@@ -218,14 +217,15 @@ impl Processor {
         request: ProcessRequest,
         deadline: Deadline,
     ) -> Result<ProcessStream, ProcessError> {
-        self.begin(caller, request, (deadline, None)).await
+        self.begin(caller, request, deadline, true).await
     }
 
     async fn begin(
         &self,
         caller: &Caller,
         request: ProcessRequest,
-        (deadline, wait_max): (Deadline, Option<Duration>),
+        deadline: Deadline,
+        is_unhurried: bool,
     ) -> Result<ProcessStream, ProcessError> {
         let inner = &self.inner;
         let stopwatch = inner.clock.stopwatch();
@@ -246,7 +246,7 @@ impl Processor {
         let joined = if joins {
             // Under the domain: a follower must be entitled to what it follows. And who is in a hurry follows nobody who is not, nor does
             // who has time follow somebody who has little: a flight that would come too late for its first passenger never takes off.
-            let in_hurry = u8::from(wait_max.is_some());
+            let in_hurry = u8::from(!is_unhurried);
             let patience = magnitude(inner.clock.remaining(deadline));
             let flight = [key.as_bytes().as_slice(), &[in_hurry, patience]].concat();
             let flight = *opaque_key(&domain.effective, &flight).as_bytes();
@@ -261,6 +261,7 @@ impl Processor {
                 stream.wait_for(subscription);
                 let inner = Arc::clone(inner);
                 let own_ttl = inner.services.response_ttl(&caller.service);
+                let wait_max = inner.services.wait_max(&caller.service);
                 let journey = Journey {
                     response_ttl: own_ttl.unwrap_or(inner.limits.response_ttl),
                     inner,
@@ -269,7 +270,8 @@ impl Processor {
                     domain,
                     key,
                     deadline,
-                    wait_max,
+                    wait_max: wait_max.filter(|_| !is_unhurried),
+                    is_unhurried,
                     quotas,
                     stopwatch,
                 };

@@ -17,7 +17,7 @@ use super::shape::{Shape, scope};
 use super::shelf::Shelf;
 use super::telling::{Ending, Telling, put};
 use super::tongue::{said, tag};
-use crate::auth::Caller;
+use crate::auth::{Caller, Door};
 use crate::problem::Problem;
 use crate::process::CacheControl;
 use crate::service_actor::Visit;
@@ -63,7 +63,7 @@ impl Served {
     ///
     /// # Errors
     /// Whatever the check or the action refuses, 403 where its callers may not be or what their proof does not allow here, and 429 when the
-    /// service has no place free.
+    /// service has no place free or its rate is used up.
     pub(super) async fn answer(&self, state: &AppState, ask: Ask) -> Result<Answered, Problem> {
         let (services, service) = (state.processor.services(), &self.service.name);
         // Its own door has looked; other services that pass requests on, or have its routes among theirs, have not.
@@ -72,6 +72,8 @@ impl Served {
         }
         if ask.caller.service != *service {
             ask.caller.check_service(service, self.verb())?;
+            let rates = state.rates.at(Door::Service(super::lasting(service)));
+            rates.count_passed(&ask.caller).await?;
         }
         let stopwatch = state.clock.stopwatch();
         let answered = match services.enter(service) {

@@ -1,6 +1,7 @@
 //! The routes of one service's own door: those of its profile, and what every such door has.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{RawPathParams, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -17,8 +18,8 @@ use super::prepare::HEALTH;
 use super::tongue::{said, tag, tongue};
 use super::{Served, Service, document};
 use crate::auth::{Caller, Door};
-use crate::door::hooks;
 use crate::door::request_head::cache_control;
+use crate::door::{hooks, login};
 use crate::edge::RequestId;
 use crate::extract::{Document, JsonOrDefault, Params};
 use crate::figures::Figures;
@@ -27,10 +28,16 @@ use crate::openapi;
 use crate::problem::Problem;
 use crate::state::AppState;
 
+/// How long a probe of health waits for the number of tasks.
+const COUNT_WITHIN: Duration = Duration::from_millis(250);
+
 /// The routes of a service's door, and the paths that an unknown one is compared with.
 ///
 /// This is the one place where a route is served without `utoipa`: its description is made from the same list, see `document`.
-pub(crate) fn routes(service: &Arc<Service>) -> (Router<AppState>, Vec<String>) {
+pub(crate) fn routes(
+    service: &Arc<Service>,
+    settings: &ultrakv_config::Settings,
+) -> (Router<AppState>, Vec<String>) {
     let door = Door::Service(service.name);
     let mut beside = if service.profile.kv_cache {
         crate::door::routes(door)
@@ -39,6 +46,9 @@ pub(crate) fn routes(service: &Arc<Service>) -> (Router<AppState>, Vec<String>) 
     };
     if service.profile.webhooks {
         beside = beside.merge(hooks::router());
+    }
+    if settings.auth.user_file.is_some() {
+        beside = beside.merge(login::router());
     }
     let (mut router, beside) = openapi::parts(door, beside);
     let beside = Arc::new(serde_json::to_value(beside).unwrap_or_default());
@@ -159,9 +169,18 @@ async fn healthy(
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "unhealthy")
     };
+    // This answers without a token, so it has a figure only where nothing asks for one.
+    let active_tasks = if ready && state.access.is_open() {
+        let totals = state
+            .tasks
+            .totals(service.name, state.clock.deadline(COUNT_WITHIN));
+        totals.await.ok().map(|(open, _)| open)
+    } else {
+        None
+    };
     (
         status,
-        Json(json!({"status": word, "service": service.name})),
+        Json(json!({"status": word, "service": service.name, "active_tasks": active_tasks})),
     )
 }
 

@@ -14,7 +14,8 @@ use super::{Kept, Prepared, Served, Service, lasting};
 pub(super) const HEALTH: [&str; 3] = ["/health", "/health/test", "/api/v1/health"];
 
 /// Further paths that every door of a service has, whatever its profile says.
-const RESERVED: [&str; 7] = [
+const RESERVED: [&str; 8] = [
+    crate::auth::login::PATH,
     "/",
     "/openapi.json",
     "/docs",

@@ -71,7 +71,7 @@ impl Attempt {
         let progress = Progress::default();
         progress.raise(card.progress);
         let outcome = tokio::select! {
-            outcome = self.work(&card, progress.clone()) => outcome,
+            outcome = card.ordered_by.resume(self.work(&card, progress.clone()).boxed()) => outcome,
             () = self.tell(&card, &progress) => Err(Stop::Lost),
         };
         self.end(&card, outcome).await
@@ -218,7 +218,7 @@ impl Attempt {
     /// Does what follows from the task's end, now or a few looks later.
     async fn settle(&self, card: &Card) -> Result<(), TaskError> {
         let service = &self.service;
-        let settled = insist!(self.tasks, deadline => self.tasks.settle(service, card, deadline));
+        let settled = insist!(self.tasks, deadline => card.ordered_by.resume(self.tasks.settle(service, card, deadline).boxed()));
         let Err(error) = settled else {
             return Ok(());
         };

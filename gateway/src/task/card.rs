@@ -7,6 +7,7 @@ use serde_json::Value;
 use ultrakv_cluster::{Incarnation, NodeId};
 
 use super::id::TaskId;
+use crate::edge::trace::OrderedBy;
 
 /// Where a task stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,6 +156,8 @@ pub struct Card {
     pub(crate) input: Parcel,
     /// What its present attempt, or the last, wants the next to know.
     pub(crate) saved: Option<Parcel>,
+    #[serde(default)]
+    pub(crate) ordered_by: OrderedBy,
 }
 
 impl Card {
@@ -180,6 +183,7 @@ impl Card {
             is_once: false,
             input: Parcel::Text(input),
             saved: None,
+            ordered_by: OrderedBy::current(),
         }
     }
 

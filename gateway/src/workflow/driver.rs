@@ -207,21 +207,24 @@ impl Driver {
         let left_ms = start.deadline_ms.saturating_sub(self.now_ms());
         let deadline = self.clock.deadline(Duration::from_millis(left_ms));
         let ticket = start.ticket;
-        let attempt = self.at_work.spawn(async move {
-            let done = AssertUnwindSafe(steps.perform(&around, &start, deadline)).catch_unwind();
-            let done = done.await.unwrap_or_else(|_panic| {
-                let hint = "report this with the workflow; the log of the node has the cause";
-                Err(Refused {
-                    fault: Fault::new(
-                        "step_broke_off",
-                        "the step broke off by a fault of the server",
-                        hint,
-                    ),
-                    may_retry: false,
-                })
-            });
-            (ticket, done)
-        });
+        let attempt = self
+            .at_work
+            .spawn(ultrakv_cluster::trace::carried(async move {
+                let done =
+                    AssertUnwindSafe(steps.perform(&around, &start, deadline)).catch_unwind();
+                let done = done.await.unwrap_or_else(|_panic| {
+                    let hint = "report this with the workflow; the log of the node has the cause";
+                    Err(Refused {
+                        fault: Fault::new(
+                            "step_broke_off",
+                            "the step broke off by a fault of the server",
+                            hint,
+                        ),
+                        may_retry: false,
+                    })
+                });
+                (ticket, done)
+            }));
         self.attempts.insert(ticket, attempt);
     }
 

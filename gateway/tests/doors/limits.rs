@@ -6,7 +6,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use ultrakv_config::Rate;
 
-use crate::house::{House, json, send, settings};
+use crate::house::{House, json, once_it_keeps_entries, send, settings, settings_with_services};
 
 const PROCESS: &str = "/api/v1/kv-cache/process";
 
@@ -157,4 +157,40 @@ async fn a_session_continues_with_only_what_is_new() {
     assert!(tokens(&second, "reused_tokens") > 0, "{second}");
     assert!(tokens(&second, "computed_tokens") < tokens(&first, "prompt_tokens"));
     assert!(house.close().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_services_rate_holds_at_the_doors_that_lead_to_it() {
+    let mut settings = settings_with_services(None);
+    settings.services.get_mut("bul").expect("a service").rate = Some(a_day(1));
+    let house = House::open(settings).await;
+    let own = house.service("bul", Method::GET, "/tasks");
+    assert_ne!(send(own).await.status(), 429);
+    let mounted = house.service("integration_system", Method::GET, "/api/v1/bul/tasks");
+    assert_eq!(send(mounted).await.status(), 429);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_that_keeps_all_it_can_leaves_room_for_the_others() {
+    let mut settings = settings();
+    settings.cache.entry_bytes_max = 4 << 20;
+    let house = House::open(settings).await;
+    let put = async |service: &str, number: u32| {
+        // One hash tag, so one shard.
+        let path = format!("/v1/kv/entries/%7Btag%7D{number}");
+        let put = || {
+            house
+                .http(Method::PUT, &path)
+                .header("x-ultrakv-service", service)
+                .body(vec![0; 64 << 10])
+        };
+        once_it_keeps_entries(put).await.status()
+    };
+    let mut kept = 0;
+    while put("left", kept).await.is_success() {
+        kept += 1;
+    }
+    assert_eq!(put("left", kept).await, 507);
+    assert!(put("left", 0).await.is_success(), "what does not grow");
+    assert!(put("default", 0).await.is_success());
 }

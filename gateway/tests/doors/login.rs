@@ -7,7 +7,9 @@ use reqwest::Method;
 use serde_json::{Value, json as body};
 use ultrakv_gateway::auth::users;
 
-use crate::house::{House, failure, json, send, settings};
+use crate::house::{
+    House, failure, json, once_it_keeps_entries, send, settings, settings_with_services,
+};
 
 const PASSWORD: &str = "a long enough one";
 
@@ -63,4 +65,35 @@ async fn nobody_signs_in_where_there_are_no_users() {
     let house = House::open(settings()).await;
     let refused = failure(sign_in(&house, "ana", PASSWORD)).await;
     assert_eq!(refused, (404, "login_off".to_owned()));
+}
+
+#[tokio::test]
+async fn who_signs_in_at_a_services_door_reads_only_of_services_in_the_scopes() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (file, door) = (folder.path().join("users"), "integration_system");
+    let scopes = [door, "gamma_app"].map(|service| format!("{service}:write"));
+    let lines = [("ana", &scopes[..]), ("eva", &scopes[..1])]
+        .map(|(name, scopes)| users::line(name, scopes, PASSWORD).expect("a line"));
+    fs::write(&file, lines.join("\n")).expect("written");
+    let mut settings = settings_with_services(None);
+    settings.auth.user_file = Some(file);
+    let house = House::open(settings).await;
+    let token = async |name: &str| {
+        let login = house.service(door, Method::POST, "/api/v1/auth/login");
+        let (_, told) = json(login.json(&body!({"username": name, "password": PASSWORD}))).await;
+        told["access_token"].as_str().expect("a token").to_owned()
+    };
+    let (ana, eva) = (token("ana").await, token("eva").await);
+    let wanted = body!({"source_system": "bul", "target_system": "gamma_app", "operation": "content_types", "data": {}});
+    let route = || house.service(door, Method::POST, "/api/v1/gateway/systems/route");
+    let done = once_it_keeps_entries(|| route().bearer_auth(&ana).json(&wanted)).await;
+    let done: Value = done.json().await.expect("JSON");
+    let path = format!(
+        "/api/v1/gateway/requests/{}",
+        done["request_id"].as_str().expect("an id")
+    );
+    for (token, status) in [(&ana, 200), (&eva, 403)] {
+        let read = || house.service(door, Method::GET, &path).bearer_auth(token);
+        assert_eq!(once_it_keeps_entries(read).await.status(), status);
+    }
 }

@@ -59,6 +59,9 @@ async fn a_signed_request_is_heard_once_and_only_as_it_was_signed() {
     let code = async |request: RequestBuilder| failure(request).await;
     let refused = |code: &str| (401, code.to_owned());
     assert_eq!(code(once()).await, refused("signature_replayed"));
+    let by = house.cluster().clock().deadline(Duration::from_secs(60));
+    house.cluster().purge("default", by).await.expect("purged");
+    assert_eq!(code(once()).await, refused("signature_replayed"));
     let late = put(&house, SECRET, "nonce-0000000002", 120, "value");
     assert_eq!(code(late).await, refused("signature_late"));
     let forged = put(

@@ -143,7 +143,9 @@ async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
     let order = body!({"query": "A plan that nobody else reads", "max_length": 4});
     let queued =
         once_it_keeps_entries(|| house.service("bul", Method::POST, "/query").json(&order));
-    let queued: Value = queued.await.json().await.expect("JSON");
+    let queued = queued.await;
+    let request_id = queued.headers()["x-request-id"].clone();
+    let queued: Value = queued.json().await.expect("JSON");
     let id = queued["task_id"].as_str().expect("a task");
 
     let (first, second) = (next(&mut heard).await, next(&mut heard).await);
@@ -151,6 +153,8 @@ async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
     assert_eq!(told, second.checked(&secret), "the same message again");
     assert_eq!(first.header("webhook-id"), id);
     assert_eq!(second.header("webhook-id"), id);
+    assert_eq!(second.headers["x-request-id"], request_id);
+    assert!(second.headers.contains_key("traceparent"));
     assert_eq!(told["type"], "task.completed");
     assert_eq!(told["data"]["service"], "bul");
     assert_eq!(told["data"]["task_id"], id);

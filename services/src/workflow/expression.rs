@@ -23,6 +23,10 @@ const DEPTH_MAX: usize = 32;
 pub(crate) enum ExpressionError {
     #[error("an expression has more than {EXPRESSION_BYTES_MAX} bytes")]
     TooLong,
+    #[error(
+        "`*` and `~` can grow values without bound; multiply numbers by `a|times(b)`, join texts by `+`"
+    )]
+    Grows,
     #[error("`{{{{` without `}}}}`")]
     Open,
     #[error("`{expression}`: {reason}")]
@@ -40,9 +44,16 @@ pub(crate) fn environment() -> Environment<'static> {
     environment.set_recursion_limit(DEPTH_MAX);
     environment.set_undefined_behavior(UndefinedBehavior::Chainable);
     environment.add_filter("length", filters::length);
-    environment.add_filter("lower", filters::lower);
-    environment.add_filter("upper", filters::upper);
-    environment.add_filter("trim", filters::trim);
+    // Of texts only: a list that is written out has its backslashes doubled, each time.
+    environment.add_filter("lower", |text: Option<&str>| {
+        text.unwrap_or("").to_lowercase()
+    });
+    environment.add_filter("upper", |text: Option<&str>| {
+        text.unwrap_or("").to_uppercase()
+    });
+    environment.add_filter("trim", |text: Option<&str>| {
+        text.unwrap_or("").trim().to_owned()
+    });
     environment.add_filter("default", filters::default);
     environment.add_filter("first", filters::first);
     environment.add_filter("last", filters::last);
@@ -50,9 +61,22 @@ pub(crate) fn environment() -> Environment<'static> {
     environment.add_filter("float", filters::float);
     environment.add_filter("round", filters::round);
     environment.add_filter("abs", filters::abs);
+    environment.add_filter("times", times);
     environment.add_test("defined", tests::is_defined);
     environment.add_test("none", tests::is_none);
     environment
+}
+
+/// The product of two numbers, whole where both are.
+fn times(a: Jinja, b: Jinja) -> Result<Jinja, minijinja::Error> {
+    let whole = a
+        .as_i64()
+        .zip(b.as_i64())
+        .and_then(|(a, b)| a.checked_mul(b));
+    Ok(match whole {
+        Some(whole) => whole.into(),
+        None => (f64::try_from(a)? * f64::try_from(b)?).into(),
+    })
 }
 
 /// Whether an expression parses.
@@ -108,16 +132,25 @@ pub(crate) fn resolve(
     parameter: &Value,
     scope: &Jinja,
 ) -> Result<Value, ExpressionError> {
+    // Counted as they come: each of very many items may be as large as a result.
+    let mut bytes = 0_usize;
+    let mut inner = |item| {
+        let value = resolve(environment, item, scope)?;
+        bytes = bytes.saturating_add(json_bytes(&value));
+        (bytes <= RESULT_BYTES_MAX)
+            .then_some(value)
+            .ok_or(ExpressionError::TooLarge)
+    };
     let resolved = match parameter {
         Value::String(text) => resolve_text(environment, text, scope)?,
         Value::Array(items) => {
-            let items = items.iter().map(|item| resolve(environment, item, scope));
+            let items = items.iter().map(inner);
             Value::Array(items.collect::<Result<_, _>>()?)
         }
         Value::Object(fields) => {
             let fields = fields
                 .iter()
-                .map(|(name, field)| Ok((name.clone(), resolve(environment, field, scope)?)));
+                .map(|(name, field)| Ok((name.clone(), inner(field)?)));
             Value::Object(fields.collect::<Result<Map<_, _>, ExpressionError>>()?)
         }
         other => other.clone(),
@@ -154,12 +187,15 @@ fn resolve_text(
 
 /// A value no larger than results may be.
 pub(crate) fn bounded(value: Value) -> Result<Value, ExpressionError> {
-    let bytes = serde_json::to_vec(&value).map_or(usize::MAX, |json| json.len());
-    if bytes > RESULT_BYTES_MAX {
+    if json_bytes(&value) > RESULT_BYTES_MAX {
         Err(ExpressionError::TooLarge)
     } else {
         Ok(value)
     }
+}
+
+fn json_bytes(value: &Value) -> usize {
+    serde_json::to_vec(value).map_or(usize::MAX, |json| json.len())
 }
 
 fn evaluate(
@@ -186,9 +222,12 @@ fn json(expression: &str, value: &Jinja) -> Result<Value, ExpressionError> {
     })
 }
 
-const fn within(expression: &str) -> Result<(), ExpressionError> {
+/// Looks before anything is compiled: constants are folded then, and a repeated list costs no fuel.
+fn within(expression: &str) -> Result<(), ExpressionError> {
     if expression.len() > EXPRESSION_BYTES_MAX {
         Err(ExpressionError::TooLong)
+    } else if unquoted(expression).any(|(_, letter)| matches!(letter, '*' | '~')) {
+        Err(ExpressionError::Grows)
     } else {
         Ok(())
     }
@@ -232,24 +271,32 @@ fn parts(text: &str) -> Result<Vec<Part<'_>>, ExpressionError> {
 
 /// Where the `}}` of an expression is that closes it: not within quotes, nor closing the braces of a mapping.
 fn closing(inner: &str) -> Option<usize> {
-    let mut quote = None;
-    let mut escaped = false;
     let mut depth = 0_usize;
-    let mut letters = inner.char_indices().peekable();
-    while let Some((at, letter)) = letters.next() {
-        match (quote, letter) {
+    for (at, letter) in unquoted(inner) {
+        match letter {
+            '{' => depth += 1,
+            '}' if depth > 0 => depth -= 1,
+            '}' if inner.get(at..)?.starts_with("}}") => return Some(at),
+            _ => {}
+        }
+    }
+    None
+}
+
+/// The letters outside of quotes, with their places.
+fn unquoted(text: &str) -> impl Iterator<Item = (usize, char)> {
+    let (mut quote, mut escaped) = (None, false);
+    text.char_indices().filter(move |(_, letter)| {
+        match (quote, *letter) {
             (Some(_), _) if escaped => escaped = false,
             (Some(_), '\\') => escaped = true,
             (Some(open), letter) if letter == open => quote = None,
             (Some(_), _) => {}
-            (None, '"' | '\'') => quote = Some(letter),
-            (None, '{') => depth += 1,
-            (None, '}') if depth > 0 => depth -= 1,
-            (None, '}') if letters.peek().is_some_and(|(_, next)| *next == '}') => return Some(at),
-            (None, _) => {}
+            (None, '"' | '\'') => quote = Some(*letter),
+            (None, _) => return true,
         }
-    }
-    None
+        false
+    })
 }
 
 #[cfg(test)]
@@ -268,6 +315,10 @@ mod unit {
         let scope = json!({"n": 3, "who": "Ana", "steps": {"a": {"output": {"rows": [1, 2]}}}});
         let rows = [
             (json!("{{ n + 1 }}"), json!(4)),
+            (
+                json!("{{ [n|times(2), n|times(0.5), '*'] }}"),
+                json!([6, 1.5, "*"]),
+            ),
             (json!("{{ steps.a.output.rows }}"), json!([1, 2])),
             (json!("hola {{ who|upper }}: {{ n }}"), json!("hola ANA: 3")),
             (json!("{{ nothing.at.all }}"), json!(null)),
@@ -313,12 +364,17 @@ mod unit {
     #[test]
     fn what_would_not_end_or_not_fit_is_refused() {
         let scope = json!({"s": "x".repeat(1000)});
-        let large = "{{ s * 100 }}";
+        let large = vec!["{{ s }}"; 100];
         assert_eq!(
             resolved(json!(large), &scope),
             Err(ExpressionError::TooLarge)
         );
-        assert!(resolved(json!("{{ s * 100000000000 }}"), &scope).is_err());
+        for endless in ["[[0]*99999999]*99999999", "[[s] ~ ''] ~ ''", "s * 9"] {
+            assert_eq!(check(endless), Err(ExpressionError::Grows));
+        }
+        for filter in ["lower", "upper", "trim"] {
+            assert!(resolved(json!(format!("{{{{ [s]|{filter} }}}}")), &scope).is_err());
+        }
         assert!(check(&"x".repeat(EXPRESSION_BYTES_MAX + 1)).is_err());
         assert!(check(&"(".repeat(900)).is_err());
         for bad in ["", "1 +", "{% if x %}", "a b"] {

@@ -91,6 +91,7 @@ impl Action for Clear {
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let cluster = &call.state.cluster;
+            crate::edge::audit_this();
             let report = cluster.purge(&call.caller.service, call.deadline).await?;
             let told: Value = json!({"blocks": report.blocks, "entries": report.entries});
             Ok(Reply::Data(told))

@@ -214,6 +214,7 @@ const ACTIONS: &[(&str, &dyn Action)] = &[
     ("route", &systems::Route),
     ("forward", &forward::Forward),
     ("passages", &systems::Passages),
+    ("recall", &systems::Recall),
     ("operate", &systems::Operate),
     ("figures", &figures::Tell),
     ("not_built", &reply::NotBuilt),

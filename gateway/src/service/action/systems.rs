@@ -37,6 +37,9 @@ pub(super) struct Operate;
 /// `passages`: what has been passed on, and how that went.
 pub(super) struct Passages;
 
+/// `recall`: tells what was kept of a system to those who may read that system.
+pub(super) struct Recall;
+
 impl Action for Systems {
     fn terms(&self) -> Terms {
         Terms {
@@ -197,14 +200,9 @@ impl Action for Passages {
             }
             let wanted: Parameters = call.parameters()?;
             let is = |wanted: &Option<String>, it: &str| wanted.as_deref().is_none_or(|w| w == it);
-            // Who lists requests learns the names that their answers are kept under.
-            let may_read = |system: &str| {
-                let is_service = call.state.catalogue.find(system).is_some();
-                !is_service || call.caller.scopes.on(system).is_some()
-            };
             let journal = call.state.catalogue.journal();
             let last = journal.last(|passage| {
-                may_read(passage.target_system)
+                check_reader(&call, passage.target_system).is_ok()
                     && is(&wanted.source, &passage.source_system)
                     && is(&wanted.target, passage.target_system)
                     && is(&wanted.status, passage.status)
@@ -220,6 +218,40 @@ impl Action for Passages {
             })))
         }
         .boxed()
+    }
+}
+
+impl Action for Recall {
+    fn terms(&self) -> Terms {
+        Terms {
+            needs: &["system", "data"],
+            takes: &[],
+            tells: &["data"],
+        }
+    }
+
+    fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
+        async move {
+            #[derive(Deserialize)]
+            struct Parameters {
+                system: String,
+                data: Value,
+            }
+            let Parameters { system, data } = call.parameters()?;
+            check_reader(&call, &system)?;
+            Ok(Reply::Data(json!({"data": data})))
+        }
+        .boxed()
+    }
+}
+
+/// What a service was asked and answered is that service's, whoever passed it on. Servers of others have no scopes.
+fn check_reader(call: &Call, system: &str) -> Result<(), Problem> {
+    match call.state.catalogue.find(system) {
+        Some(service) => call
+            .caller
+            .check_service(service.name, crate::auth::Verb::Read),
+        None => Ok(()),
     }
 }
 
