@@ -24,12 +24,12 @@ SERVICES = {path.stem: {"port": 0} for path in sorted((ROOT / "config" / "servic
 TRACE = "Mooncake's conversation trace: conversation_trace.jsonl of its repository's FAST25-release/traces"
 
 
-def build(*more):
-    """Builds every release binary, and what else is named to cargo; answers the folder in which they lie.
+def build(*what):
+    """Builds every release binary, or what is named to cargo; answers the folder in which they lie.
 
     Always the whole workspace: cargo builds dependencies anew for every choice of packages.
     """
-    arguments = ["cargo", "build", "--release", "--workspace", "--bins", "--locked", "--quiet", *more]
+    arguments = ["cargo", "build", "--release", "--workspace", "--locked", "--quiet", *(what or ["--bins"])]
     subprocess.run(arguments, cwd=ROOT, check=True)
     target = os.environ.get("CARGO_TARGET_DIR", ROOT / "target")
     return pathlib.Path(target) / "release"
