@@ -20,7 +20,7 @@ import time
 
 import lib
 
-ALONE = "ULTRAKV_SHOW_ALONE"
+ALONE = "SHOW_SSRF_ALONE"
 THIS_MACHINE, PUBLIC = "127.0.0.1", "1.1.1.1"
 # What the first part of a name under `example` stands for.
 NAMES = {"loopback": THIS_MACHINE, "metadata": "169.254.169.254", "private": "10.0.0.7"}
