@@ -9,6 +9,7 @@ use ultrakv_tests::cluster::{SETTLES_WITHIN, TestCluster, View};
 use ultrakv_tests::http::Door;
 
 use super::faults::{Fault, Shape};
+use super::load::Traffic as _;
 use super::relay::{Counts, Disorder};
 use super::scenario::{Blow, Cut, Who};
 use super::stage::Stage;
@@ -18,6 +19,8 @@ use crate::rng::Rng;
 const NOTICED_WITHIN: Duration = Duration::from_secs(90);
 /// A node that stands still answers nothing within this.
 const SILENT_FOR: Duration = Duration::from_millis(300);
+/// New blocks whose records take many more pages than a log can have left on a full disk.
+const NEWS_BLOCKS: u32 = 1_000;
 /// What `ultrakv start` ends with when it failed.
 const FAILED: i32 = 1;
 
@@ -282,7 +285,14 @@ impl Aim {
         watcher.begin();
         let ballast = stage.disk(self.victim)?.fill()?;
         let held = watcher.hold();
+        let witness = *self.calm.first().context("nobody is left to ask")?;
+        let traffic = stage.traffic(witness, 0, SILENT_FOR)?;
         let process = stage.cluster.process_mut(self.victim)?;
+        // Only news makes the log grow, and the load has none after its first moment.
+        let life = process.pid().unwrap_or(0);
+        for number in 0..NEWS_BLOCKS {
+            traffic.block_put(&format!("news-{life}-{number}"), b"news");
+        }
         let ended = process.wait_gone();
         let why = told_of_a_full_disk(&process.log());
         watcher.end();
