@@ -85,7 +85,11 @@ impl Balance<'_> {
 
     fn fullest(&self, may_give: &impl Fn(i64) -> bool) -> Option<(usize, i64)> {
         let nodes = self.excess.iter().zip(&self.is_stuck);
-        let givers = nodes.filter(|((_, excess), is_stuck)| !**is_stuck && may_give(*excess));
+        // Who may not gain gives nothing of its quota: the next one would be less by that, and every plan would take some more.
+        let may_gain = |at: usize| self.draft.spots.get(at).is_some_and(|spot| spot.may_gain);
+        let givers = nodes.filter(|((at, excess), is_stuck)| {
+            !**is_stuck && may_give(*excess) && (*excess > 0 || may_gain(*at))
+        });
         // Of several the first, or the one that is found last would depend on nothing.
         givers
             .map(|(node, _)| node)

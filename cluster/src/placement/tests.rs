@@ -338,41 +338,62 @@ fn steps() -> impl Strategy<Value = (usize, Vec<Step>)> {
     })
 }
 
+/// Plans after every step, from one node on.
+fn live_through(slots: usize, steps: &[Step]) {
+    let (mut members, mut copies) = (nodes(1), 3);
+    let mut present = nothing(slots);
+    for step in steps {
+        happen(step, &mut members, &mut copies);
+        if !members.iter().any(|node| node.share == Share::Full) {
+            assert_eq!(plan(&members, copies, &present), Err(PlanError::NoNode));
+            continue;
+        }
+        let next = checked(&members, copies, &present);
+        // The order in which members are told is nothing to the plan.
+        let mut turned = members.clone();
+        turned.reverse();
+        assert_eq!(&plan(&turned, copies, &present).unwrap(), &next.targets);
+        let is_plain = |node: &PlanNode| node.share != Share::Present && node.zone.is_empty();
+        if members.iter().all(is_plain) {
+            let detours = detours(&present, &next);
+            // Measured, not proven: the worst that was seen is 3.4 for each member.
+            assert!(detours <= 6 * members.len(), "{detours}");
+        }
+        if members.iter().all(|node| node.share != Share::Present) {
+            settles(&members, copies, &next);
+        } else {
+            // What it has now bounds its share from now on, so it takes a few plans more.
+            let mut last = next.clone();
+            for _ in 0..8 {
+                last = checked(&members, copies, &last.targets);
+            }
+            assert!(last.moves.is_empty(), "{}", last.moves.len());
+        }
+        present = next.targets;
+    }
+}
+
+#[test]
+fn plan_after_plan_takes_no_more_from_nodes_that_are_down() {
+    let join = |capacity| Step::Join { capacity, zone: 0 };
+    let down = |at| Step::Share(at, Share::Present);
+    let mut steps = vec![Step::Gone(0)];
+    steps.extend([81, 64, 64, 64, 27].map(join));
+    steps.extend([
+        Step::Share(2, Share::Nothing),
+        down(1),
+        Step::Share(2, Share::Full),
+        down(0),
+        Step::Gone(4),
+    ]);
+    live_through(170, &steps);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
     fn whatever_happens_the_next_plan_keeps_its_promises((slots, steps) in steps()) {
-        let (mut members, mut copies) = (nodes(1), 3);
-        let mut present = nothing(slots);
-        for step in &steps {
-            happen(step, &mut members, &mut copies);
-            if !members.iter().any(|node| node.share == Share::Full) {
-                prop_assert_eq!(plan(&members, copies, &present), Err(PlanError::NoNode));
-                continue;
-            }
-            let next = checked(&members, copies, &present);
-            // The order in which members are told is nothing to the plan.
-            let mut turned = members.clone();
-            turned.reverse();
-            prop_assert_eq!(&plan(&turned, copies, &present).unwrap(), &next.targets);
-            let is_plain = |node: &PlanNode| node.share != Share::Present && node.zone.is_empty();
-            if members.iter().all(is_plain) {
-                let detours = detours(&present, &next);
-                // Measured, not proven: the worst that was seen is 3.4 for each member.
-                prop_assert!(detours <= 6 * members.len(), "{detours}");
-            }
-            if members.iter().all(|node| node.share != Share::Present) {
-                settles(&members, copies, &next);
-            } else {
-                // What it has now bounds its share from now on, so it takes a few plans more.
-                let mut last = next.clone();
-                for _ in 0..8 {
-                    last = checked(&members, copies, &last.targets);
-                }
-                prop_assert!(last.moves.is_empty(), "{}", last.moves.len());
-            }
-            present = next.targets;
-        }
+        live_through(slots, &steps);
     }
 }
