@@ -223,7 +223,8 @@ pub(super) fn encode_rows(
     body.extend_from_slice(&[0; 4]);
     let (mut rows, mut next) = (0_u32, None);
     for row in partition.rows_from(from) {
-        if ChunkWriter::is_full(body) {
+        // The first one always: the group's head alone may have filled the body, which has room again without it.
+        if rows > 0 && ChunkWriter::is_full(body) {
             next = Some(row.key());
             break;
         }

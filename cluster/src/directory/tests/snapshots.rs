@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
+use crate::directory::snapshot::{ChunkWriter, encode_rows};
 
 fn filled() -> Arc<Directory> {
     let directory = Directory::new(PLENTY_BYTES);
@@ -88,6 +89,19 @@ fn a_large_slot_is_cut_into_chunks() {
             .all(|chunk| chunk.len() <= SNAPSHOT_CHUNK_BYTES_MAX)
     );
     assert_eq!(rebuild(&chunks).unwrap().digest(), directory.digest());
+}
+
+#[test]
+fn a_chunk_that_is_nearly_full_takes_a_row_so_that_the_snapshot_ends() {
+    let directory = filled();
+    let slot = chain(500, 1)[0].run.slot();
+    let partition = directory.cell(slot).unwrap().read();
+    let mut body = vec![0; SNAPSHOT_CHUNK_BYTES_MAX];
+    while ChunkWriter::is_full(&body) {
+        body.pop();
+    }
+    let (rows, _) = encode_rows(slot, &partition, DirectoryKey::default(), &mut body);
+    assert_eq!(rows, 1);
 }
 
 #[test]
