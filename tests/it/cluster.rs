@@ -12,6 +12,7 @@
 
 mod majority;
 mod operation;
+mod power;
 mod prefetch;
 mod tasks;
 mod traces;

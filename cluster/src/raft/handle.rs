@@ -180,14 +180,17 @@ fn open(plan: &ConsensusPlan, published: &Arc<Published>) -> Result<Opened, Cons
             ));
         }
         Storage::Folder(folder) => {
-            std::fs::create_dir_all(folder).map_err(ConsensusError::Snapshot)?;
+            // Before the log is opened, which flushes the folder that both are in.
+            let snapshots = folder.join("snapshots");
+            std::fs::create_dir_all(&snapshots).map_err(ConsensusError::Snapshot)?;
             let log = LogStore::open(&log_folder(folder), &plan.entropy, plan.clock.clone())?;
             log.probe(&plan.clock, plan.timing.election_min)?;
-            (log, folder.join("snapshots"))
+            (log, snapshots)
         }
         Storage::Parts(disk, snapshots) => (on(Arc::clone(disk))?, snapshots.clone()),
     };
-    let feeder = Feeder::open(&snapshots, registry).map_err(ConsensusError::Snapshot)?;
+    let feeder =
+        Feeder::open(&snapshots, log.purged(), registry).map_err(ConsensusError::Snapshot)?;
     Ok((log, feeder))
 }
 

@@ -77,22 +77,13 @@ pub struct SnapshotWriter {
 }
 
 impl<M: Machine> Feeder<M> {
-    /// Loads the folder's snapshot, when there is one, into a fresh machine. Blocks.
+    /// Loads the folder's snapshot, when there is one, into a fresh machine, for a log that is `purged` so far. Blocks.
     ///
     /// # Errors
     /// When the folder cannot be used or the snapshot is damaged: then wipe the store and rejoin as a new learner.
-    pub fn open(folder: &Path, machine: M) -> io::Result<Self> {
+    pub fn open(folder: &Path, purged: Option<LogId>, machine: M) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
-        for file in fs::read_dir(folder)? {
-            let path = file?.path();
-            // What a crash left half written or half received.
-            if path
-                .extension()
-                .is_some_and(|extension| extension == "aside")
-            {
-                fs::remove_file(path)?;
-            }
-        }
+        recover(folder, purged)?;
         let mut applied = Applied::before_all(machine);
         match SnapshotFile::current(folder).read() {
             Ok((meta, mut chunks)) => {
@@ -235,6 +226,33 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
     }
 }
 
+/// Clears up what a crash left aside: half written, half received, or received and not yet installed. The log is cut while a snapshot is
+/// being installed, so that one may be all there is of the items before.
+fn recover(folder: &Path, purged: Option<LogId>) -> io::Result<()> {
+    let mut covered = current(folder)?.and_then(|snapshot| snapshot.meta.last_log_id);
+    for entry in fs::read_dir(folder)? {
+        let file = SnapshotFile::at(entry?.path());
+        if file
+            .path()
+            .extension()
+            .is_none_or(|extension| extension != "aside")
+        {
+            continue;
+        }
+        if covered < purged && file.verify().is_ok_and(|meta| meta.last_log_id == purged) {
+            file.publish(folder)?;
+            covered = purged;
+        } else {
+            fs::remove_file(file.path())?;
+        }
+    }
+    if covered < purged {
+        let told = "the snapshot is missing behind which the log was cut";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, told));
+    }
+    Ok(())
+}
+
 /// The snapshot that a start would load.
 fn current(folder: &Path) -> io::Result<Option<Snapshot<RaftTypes>>> {
     let file = SnapshotFile::current(folder);
@@ -308,8 +326,6 @@ impl<M: Machine> RaftStateMachine<RaftTypes> for Feeder<M> {
         let (applied, publishing) = (Arc::clone(&self.applied), Arc::clone(&self.publishing));
         blocking(move || {
             let (_, mut chunks) = snapshot.read()?;
-            // Received bytes may still be in the system's cache alone.
-            fs::File::open(snapshot.path())?.sync_all()?;
             let _one = publishing.lock();
             let mut applied = applied.write();
             applied.machine.install(&mut chunks)?;

@@ -229,13 +229,10 @@ fn damaged(error: &std::io::Error) -> Refused {
 }
 
 /// Reads the whole file once: a damaged one must not reach the machine, which could only stop the node then.
+/// And flushes it: the library cuts the log behind it without waiting for the machine.
 fn check(file: &SnapshotFile, meta: &super::types::SnapshotMeta) -> Result<(), Refused> {
-    let (found, chunks) = file.read().map_err(|error| damaged(&error))?;
-    if found != *meta {
+    if file.verify().map_err(|error| damaged(&error))? != *meta {
         return Err(cut_off(0));
     }
-    for chunk in chunks {
-        chunk.map_err(|error| damaged(&error))?;
-    }
-    Ok(())
+    file.sync().map_err(|error| on_disk(&error))
 }

@@ -5,6 +5,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -15,7 +16,9 @@ use super::types::SnapshotMeta;
 pub const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// What is written between two flushes of a snapshot's file.
-const FLUSH_BYTES: usize = 2 << 20;
+const FLUSH_BYTES: usize = 256 << 10;
+/// After each of them: commits wait for the same disk and the same cores, and nobody waits for a snapshot.
+const FLUSH_REST: Duration = Duration::from_millis(15);
 
 const MAGIC: &[u8; 8] = b"UKVSNAP1";
 const CURRENT: &str = "snapshot";
@@ -125,6 +128,7 @@ impl SnapshotFile {
                 out.flush()?;
                 out.get_ref().sync_data()?;
                 unflushed_bytes = 0;
+                std::thread::sleep(FLUSH_REST);
             }
         }
         write_chunk(&mut out, &[])?;
@@ -147,6 +151,25 @@ impl SnapshotFile {
         let meta = read_chunk(&mut file)?;
         let meta = rmp_serde::from_slice(&meta).map_err(|_| damaged("its header"))?;
         Ok((meta, Chunks { file, over: false }))
+    }
+
+    /// Reads all of it, and answers what it covers.
+    ///
+    /// # Errors
+    /// When the file cannot be read, or is damaged anywhere.
+    pub fn verify(&self) -> io::Result<SnapshotMeta> {
+        let (meta, mut chunks) = self.read()?;
+        chunks.try_for_each(|chunk| chunk.map(drop))?;
+        Ok(meta)
+    }
+
+    /// Makes the file and its name durable.
+    ///
+    /// # Errors
+    /// When the disk cannot.
+    pub fn sync(&self) -> io::Result<()> {
+        let mut file_and_folder = self.path.ancestors().take(2);
+        file_and_folder.try_for_each(|path| File::open(path)?.sync_all())
     }
 
     /// Makes this file the current snapshot of its folder, in one step that survives a crash.

@@ -53,7 +53,7 @@ impl StoreBuilder<RaftTypes, LogStore, Feeder<Toy>, TempDir> for Fresh {
             &Entropy::seeded(1),
             Clock::machine(),
         );
-        let feeder = Feeder::open(&folder.path().join("snapshots"), Toy::default());
+        let feeder = Feeder::open(&folder.path().join("snapshots"), None, Toy::default());
         Ok((folder, log.unwrap(), feeder.unwrap()))
     }
 }
@@ -64,9 +64,33 @@ fn storage_passes_the_conformance_suite() {
 }
 
 #[tokio::test]
+async fn a_snapshot_that_came_just_before_a_crash_is_installed_if_the_log_was_cut_for_it() {
+    let [leader, follower] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut feeder = Feeder::open(leader.path(), None, Toy::default()).unwrap();
+    feeder.apply((0..9).map(kills::entry)).await.unwrap();
+    let mut writer = feeder.get_snapshot_builder().await;
+    let built = writer.build_snapshot().await.unwrap();
+    let last = built.meta.last_log_id;
+
+    let start = |purged| Feeder::open(follower.path(), purged, Toy::default());
+    assert!(start(last).is_err(), "nothing has what was cut");
+    for purged in [None, last] {
+        let received = start(None)
+            .unwrap()
+            .begin_receiving_snapshot()
+            .await
+            .unwrap();
+        std::fs::copy(built.snapshot.path(), received.path()).unwrap();
+        let (applied, _) = start(purged).unwrap().applied_state().await.unwrap();
+        assert_eq!(applied, purged);
+        assert!(!received.path().exists());
+    }
+}
+
+#[tokio::test]
 async fn a_machine_comes_back_from_its_snapshot_and_never_from_half_of_one() {
     let folder = tempfile::tempdir().unwrap();
-    let mut feeder = Feeder::open(folder.path(), Toy::default()).unwrap();
+    let mut feeder = Feeder::open(folder.path(), None, Toy::default()).unwrap();
     feeder.apply((0..9).map(kills::entry)).await.unwrap();
     let mut writer = feeder.get_snapshot_builder().await;
     // What is applied after the freeze is not in it.
@@ -74,7 +98,7 @@ async fn a_machine_comes_back_from_its_snapshot_and_never_from_half_of_one() {
     let built = writer.build_snapshot().await.unwrap();
     assert_eq!(built.meta.last_log_id, Some(kills::entry(8).log_id));
 
-    let mut again = Feeder::open(folder.path(), Toy::default()).unwrap();
+    let mut again = Feeder::open(folder.path(), None, Toy::default()).unwrap();
     assert_eq!(
         again.applied_state().await.unwrap().0,
         built.meta.last_log_id
@@ -84,13 +108,13 @@ async fn a_machine_comes_back_from_its_snapshot_and_never_from_half_of_one() {
     for cut in [0, 7, 30, whole.len() / 2, whole.len() - 1] {
         std::fs::write(path, &whole[..cut]).unwrap();
         assert!(
-            Feeder::open(folder.path(), Toy::default()).is_err(),
+            Feeder::open(folder.path(), None, Toy::default()).is_err(),
             "cut at {cut}"
         );
     }
     std::fs::write(folder.path().join("7.aside"), b"half").unwrap();
     std::fs::write(path, &whole).unwrap();
-    Feeder::open(folder.path(), Toy::default()).unwrap();
+    Feeder::open(folder.path(), None, Toy::default()).unwrap();
     assert!(!folder.path().join("7.aside").exists());
 }
 

@@ -278,7 +278,8 @@ fn write_all(folder: &Path, files: &[(&str, &str)], force: bool) -> Result<(), C
         let written = write_new(&beside, text).and_then(|()| fs::rename(&beside, &path));
         written.map_err(|error| io_error(&path, error))?;
     }
-    Ok(())
+    let synced = fs::File::open(folder).and_then(|folder| folder.sync_all());
+    synced.map_err(|error| io_error(folder, error))
 }
 
 fn write_new(path: &Path, text: &str) -> io::Result<()> {

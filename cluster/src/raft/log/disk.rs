@@ -1,7 +1,7 @@
 //! The few things that a store of logs asks of a disk, and sled as one that does them. It must never know what the keys
 //! mean.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -52,7 +52,7 @@ pub trait Disk: Send + Sync + 'static {
     /// When the disk cannot be read.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Pair>, DiskError>;
 
-    /// Puts items and removes keys, all or nothing.
+    /// Puts items and removes keys, all or nothing. A crash leaves no write without those before it.
     ///
     /// # Errors
     /// When the disk cannot be written.
@@ -68,6 +68,9 @@ pub trait Disk: Send + Sync + 'static {
 /// A disk in the form of a sled database.
 pub struct SledDisk {
     tree: sled::Db,
+    /// The file that sled writes. Its flush on Linux is `sync_file_range`, after which neither the file's length nor the device's cache
+    /// is durable: a power cut takes everything since the file system last saw to that by itself.
+    file: File,
     path: PathBuf,
 }
 
@@ -85,8 +88,13 @@ impl SledDisk {
             .flush_every_ms(None)
             .open()
             .map_err(DiskError::of("open the store"))?;
+        let file = sync_folder(path).and_then(|()| File::open(path.join("db")));
         Ok(Self {
             tree,
+            file: file.map_err(|source| DiskError {
+                doing: "flush the store's folder",
+                source,
+            })?,
             path: path.to_owned(),
         })
     }
@@ -128,6 +136,15 @@ impl Disk for SledDisk {
     }
 
     fn write(&self, put: Vec<Pair>, remove: Vec<Vec<u8>>) -> Result<(), DiskError> {
+        // A batch has sled write to the disk twice more, and wait for it.
+        let alone = match (put.as_slice(), remove.as_slice()) {
+            ([(key, value)], []) => Some(self.tree.insert(key, value.as_slice())),
+            ([], [key]) => Some(self.tree.remove(key)),
+            _ => None,
+        };
+        if let Some(written) = alone {
+            return written.map(drop).map_err(DiskError::of("write an item"));
+        }
         let mut batch = sled::Batch::default();
         for (key, value) in put {
             batch.insert(key, value);
@@ -142,6 +159,23 @@ impl Disk for SledDisk {
 
     fn flush(&self) -> Result<(), DiskError> {
         self.tree.flush().map_err(DiskError::of("flush"))?;
-        Ok(())
+        let synced = self.file.sync_data();
+        synced.map_err(|source| DiskError {
+            doing: "flush",
+            source,
+        })
     }
+}
+
+/// Makes what lies in a folder durable, and the way to it.
+fn sync_folder(path: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(path)? {
+        File::open(entry?.path())?.sync_all()?;
+    }
+    File::open(path)?.sync_all()?;
+    for above in std::path::absolute(path)?.ancestors().skip(1) {
+        // One that cannot be read or flushed was not made by us.
+        let _ = File::open(above).and_then(|folder| folder.sync_all());
+    }
+    Ok(())
 }

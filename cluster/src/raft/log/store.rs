@@ -99,6 +99,12 @@ impl LogStore {
         self.disk_id
     }
 
+    /// The last item that is gone from the log, since a snapshot has it.
+    #[must_use]
+    pub const fn purged(&self) -> Option<LogId> {
+        self.purged
+    }
+
     /// How long flushes took so far.
     #[must_use]
     pub fn flush_figures(&self) -> FlushFigures {
@@ -368,7 +374,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let mut last = self.last;
-        let (mut put, mut appended) = (Vec::new(), Vec::new());
+        let (mut steps, mut appended) = (Vec::new(), Vec::new());
         for entry in entries {
             let key = log_key(entry.log_id.index);
             if let EntryPayload::Normal(batch) = &entry.payload {
@@ -376,10 +382,11 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             }
             last = Some(entry.log_id);
             let sealed = seal(&key, &entry).map_err(on_write)?;
-            put.push((key, sealed));
+            // One by one: whatever a crash leaves of them is a log.
+            steps.push((vec![(key, sealed)], vec![]));
             appended.push(entry);
         }
-        self.durable(vec![(put, vec![])]).await.map_err(on_write)?;
+        self.durable(steps).await.map_err(on_write)?;
         self.last = last;
         self.tail.push(appended);
         callback.log_io_completed(Ok(()));

@@ -159,11 +159,8 @@ struct Leftovers(VecDeque<Vec<u8>>);
 
 impl Leftovers {
     fn remove_some(&mut self, disk: &dyn Disk) -> Result<(), DiskError> {
-        let some: Vec<_> = self.0.drain(..LEFTOVERS_STEP.min(self.0.len())).collect();
-        if some.is_empty() {
-            return Ok(());
-        }
-        disk.write(Vec::new(), some)
+        let mut some = self.0.drain(..LEFTOVERS_STEP.min(self.0.len()));
+        some.try_for_each(|key| disk.write(Vec::new(), vec![key]))
     }
 
     /// The next job; removes while there is none.
