@@ -232,13 +232,16 @@ pub(crate) async fn hold(State(gate): State<RateGate>, request: Request, next: N
         return next.run(request).await;
     };
     let (rate, allowance) = gate.count(claim).await;
-    let mut response = if allowance.is_granted {
-        weigh(&gate.counting, request, next).await
-    } else {
+    if !allowance.is_granted {
         super::discard(request.into_body());
-        beyond(rate, allowance).into_response()
-    };
-    tell(response.headers_mut(), rate, allowance);
+        return beyond(rate, allowance).into_response();
+    }
+    let mut response = weigh(&gate.counting, request, next).await;
+    // Whom the rate of a service further in has refused is told of that one.
+    let is_ours = response.extensions().get::<Problem>().is_some();
+    if !(is_ours && response.headers().contains_key(LIMIT)) {
+        response.headers_mut().extend(standing(rate, allowance));
+    }
     response
 }
 
@@ -246,13 +249,18 @@ pub(crate) async fn hold(State(gate): State<RateGate>, request: Request, next: N
 fn beyond(rate: Rate, allowance: Allowance) -> Problem {
     let told = format!("the rate of {rate} is used up");
     let wait = u32::try_from(seconds(allowance.wait_ms)).unwrap_or(u32::MAX);
-    Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", told)
+    let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", told)
         .hint("come back after the time in Retry-After; every answer says in RateLimit-Remaining how many requests are left")
-        .retry_after(wait.max(1))
+        .retry_after(wait.max(1));
+    let headers = standing(rate, allowance);
+    headers.iter().fold(problem, |problem, (name, value)| {
+        problem.header(name.clone(), value.clone())
+    })
 }
 
-/// Tells a client how it stands, whatever its request came to.
-fn tell(headers: &mut HeaderMap, rate: Rate, allowance: Allowance) {
+/// What tells a client how it stands, whatever its request came to.
+fn standing(rate: Rate, allowance: Allowance) -> HeaderMap {
+    let mut headers = HeaderMap::new();
     let policy = format!("{};w={}", rate.requests, rate.window.as_secs());
     headers.insert(LIMIT, HeaderValue::from(rate.requests));
     headers.insert(REMAINING, HeaderValue::from(allowance.left));
@@ -260,6 +268,7 @@ fn tell(headers: &mut HeaderMap, rate: Rate, allowance: Allowance) {
     if let Ok(policy) = HeaderValue::from_str(&policy) {
         headers.insert(POLICY, policy);
     }
+    headers
 }
 
 const fn seconds(ms: u64) -> u64 {

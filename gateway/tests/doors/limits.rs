@@ -167,7 +167,9 @@ async fn a_services_rate_holds_at_the_doors_that_lead_to_it() {
     let own = house.service("bul", Method::GET, "/tasks");
     assert_ne!(send(own).await.status(), 429);
     let mounted = house.service("integration_system", Method::GET, "/api/v1/bul/tasks");
-    assert_eq!(send(mounted).await.status(), 429);
+    let refused = send(mounted).await;
+    assert_eq!(refused.status(), 429);
+    assert_eq!(refused.headers()["ratelimit-remaining"], "0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
