@@ -100,11 +100,11 @@ impl EvictionActor {
                 };
                 shard.pressed.store(false, Ordering::SeqCst);
                 let relief = self.turn(shard, begun || round > 0).await;
-                if !relief.victims.is_empty() {
+                if !relief.candidates.is_empty() {
                     // Its end has the shard looked at again.
                     let port = Arc::clone(&self.port);
                     self.shrinker
-                        .shrink(Arc::clone(shard), relief.victims, port);
+                        .shrink(Arc::clone(shard), relief.candidates, port);
                 } else if relief.more {
                     again.insert(index);
                 }

@@ -1,7 +1,7 @@
-//! Victims made smaller instead of going: encoded beside the shard, put into fewer pages, the former ones given back.
+//! Blocks made smaller so that fewer have to go: encoded beside the shard, put into fewer pages, the former ones given back.
 //!
 //! Nobody waits for it: whoever reads such a block meanwhile reads it as it was, and a writer that needs room before it is done takes
-//! it from other blocks. What does not get smaller, or finds no pages, goes after all. Blocks that lie in pieces are put together in the
+//! it from other blocks. What does not get smaller, or finds no pages, stays as it is. Blocks that lie in pieces are put together in the
 //! same way, as they are. It must never know which blocks are worth it.
 
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use crate::clock::Deadline;
 use crate::coder::Coder;
 use crate::eviction::{EvictionMsg, EvictionPort};
 use crate::handle::{BlockPut, fill};
-use crate::shard::{Committed, Reserved, ShardMsg, ShardPort, Victim};
+use crate::shard::{Candidate, Committed, Reserved, ShardMsg, ShardPort};
 
-/// Time for all victims of one turn, from the shard and back.
+/// Time for all candidates of one turn, from the shard and back.
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Victims of one turn for each thread that encodes: the next ones are chosen with what these have freed in mind.
-const VICTIMS_A_TURN: usize = 4;
+/// Candidates of one turn for each thread that encodes: the next ones are chosen with what these have freed in mind.
+const CANDIDATES_A_TURN: usize = 4;
 
-/// Makes victims smaller; clones are the same one.
+/// Makes blocks smaller; clones are the same one.
 #[derive(Clone, Debug)]
 pub(crate) struct Shrinker {
     coder: Coder,
@@ -34,56 +34,56 @@ impl Shrinker {
         Self { coder }
     }
 
-    /// What a shard is told of it: how many victims it takes, and what they cost their readers from then on.
+    /// What a shard is told of it: how many candidates it takes, and what they cost their readers from then on.
     pub(crate) fn terms(&self) -> Shrink {
-        let blocks_max = self.coder.turns_max() * VICTIMS_A_TURN;
+        let blocks_max = self.coder.turns_max() * CANDIDATES_A_TURN;
         Shrink {
             blocks_max: u32::try_from(blocks_max).unwrap_or(u32::MAX),
             cost_a_byte: self.coder.cost_a_byte(),
         }
     }
 
-    /// Takes victims of one turn, and has the shard looked at again when all are smaller or gone. Of one shard one turn's at a time:
+    /// Takes candidates of one turn, and has the shard looked at again when all are done with. Of one shard one turn's at a time:
     /// while they are under way it lends no others.
     pub(crate) fn shrink(
         &self,
         shard: Arc<ShardPort>,
-        victims: Vec<Victim>,
+        candidates: Vec<Candidate>,
         eviction: Arc<EvictionPort>,
     ) {
         shard.shrinking.store(true, Ordering::SeqCst);
         let shrinker = self.clone();
         tokio::spawn(async move {
             let deadline = shard.clock.deadline(WITHIN);
-            let each = victims.into_iter();
-            let each = each.map(|victim| shrinker.shrink_one(&shard, victim, deadline));
+            let each = candidates.into_iter();
+            let each = each.map(|candidate| shrinker.shrink_one(&shard, candidate, deadline));
             join_all(each).await;
             shard.shrinking.store(false, Ordering::SeqCst);
             eviction.send(EvictionMsg::Shrunk { shard: shard.index });
         });
     }
 
-    async fn shrink_one(&self, shard: &ShardPort, victim: Victim, deadline: Deadline) {
-        let (key, is_move) = (victim.key, victim.leeway == Leeway::NONE);
-        let is_done = self.try_shrink(shard, victim, deadline).await.is_some();
+    async fn shrink_one(&self, shard: &ShardPort, candidate: Candidate, deadline: Deadline) {
+        let (key, is_move) = (candidate.key, candidate.leeway == Leeway::NONE);
+        let is_done = self.try_shrink(shard, candidate, deadline).await.is_some();
         if is_done || is_move {
             return;
         }
-        // Without an answer it stays, and its turn comes again.
+        // Without an answer its turn comes again.
         if let Ok(permit) = shard.gate.order() {
-            let _ = shard.ask(&permit, key, deadline, ShardMsg::Dismiss).await;
+            let _ = shard.ask(&permit, key, deadline, ShardMsg::KeepRaw).await;
         }
     }
 
-    /// Encodes one victim and puts it into fewer pages. None where that does not help or cannot be done; its lease is over then.
+    /// Encodes one block and puts it into fewer pages. None where that does not help or cannot be done; its lease is over then.
     async fn try_shrink(
         &self,
         shard: &ShardPort,
-        victim: Victim,
+        candidate: Candidate,
         deadline: Deadline,
     ) -> Option<()> {
-        let (key, is_first, leeway) = (victim.key, victim.is_first, victim.leeway);
-        let block = victim.block.open().ok()??;
+        let (key, is_first, leeway) = (candidate.key, candidate.is_first, candidate.leeway);
+        let block = candidate.block.open().ok()??;
         let put = BlockPut {
             address: BlockAddress { key, run: key },
             // Only whether there is one counts.

@@ -28,7 +28,7 @@ pub struct Lent {
     pub extents: Extents,
 }
 
-/// A victim that is lent to be stored in fewer bytes, which loses less for each byte freed than letting it go.
+/// A block that is lent to be stored in fewer bytes, which loses less for each byte freed than letting a victim go.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shrinkable {
     /// Its key.
@@ -214,7 +214,7 @@ pub enum Effect {
         tokens: u64,
         /// Whether asking again may free more.
         more: bool,
-        /// Further victims, which stay until they are dismissed.
+        /// Blocks to be made smaller before more victims go.
         shrinkable: Vec<Shrinkable>,
     },
     /// Answers `Gather`.

@@ -110,10 +110,10 @@ pub struct ReserveBlock {
     pub term: Term,
 }
 
-/// What may be done with victims besides letting them go.
+/// What may be done for room besides letting victims go.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Shrink {
-    /// Victims at most that are lent to be stored in fewer bytes; 0 for none.
+    /// Blocks at most that are lent to be stored in fewer bytes; 0 for none.
     pub blocks_max: u32,
     /// What reading a byte of such a block costs from then on, in the unit of [`crate::policy::price::recompute_cost`].
     pub cost_a_byte: f32,
@@ -232,7 +232,7 @@ pub enum Event {
         tokens_goal: u64,
         /// Victims at most.
         batch_max: u32,
-        /// Which of them are lent to be made smaller.
+        /// Which blocks are lent to be made smaller instead.
         shrink: Shrink,
     },
     /// Give pages for another form of a block, where they are free: nothing goes for them. Answered by `Reserved` or
@@ -243,8 +243,8 @@ pub enum Event {
         /// The block and its form.
         recast: Box<Recast>,
     },
-    /// A block goes to make room, unless somebody holds it or it leads to another by now. For victims that could not be made smaller.
-    Dismiss {
+    /// A block that was lent to be made smaller could not be, and stays as it is until it goes.
+    KeepRaw {
         /// The block.
         key: BlockKey,
     },

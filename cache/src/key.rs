@@ -23,8 +23,7 @@ pub const PLACEMENT_RUN_BLOCKS: usize = 16;
 /// Whether the block that has so many before it is the head of a run.
 ///
 /// Chains that part within a run put the rest of it on one shard, all of them. They mostly part near the root, where a system prompt
-/// ends, so runs are short there: with runs of 16 throughout, twelve shards hit a quarter of what one of their size together does on
-/// Mooncake's conversation trace.
+/// ends, so runs are short there.
 pub const fn begins_run(depth: usize) -> bool {
     match depth {
         0..=2 => true,

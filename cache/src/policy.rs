@@ -137,9 +137,10 @@ pub trait Policy: fmt::Debug + Send {
         true
     }
 
-    /// Whether a block stands higher in fewer bytes. If not, making a victim smaller would only put its end off.
-    fn weighs_bytes(&self) -> bool {
-        false
+    /// What a block is expected to save for each of its bytes, in any one unit; `None` where the order says nothing of that. It
+    /// decides which blocks are made smaller so that others can stay: without it none is.
+    fn worth(&self, _id: BlockId) -> Option<f64> {
+        None
     }
 
     /// The block is stored in another form now, at another rung or with another loss.

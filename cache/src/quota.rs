@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::event::ArenaId;
-use crate::policy::Lru;
+use crate::policy::{Policy, PolicyKind};
 
 /// What one domain may use of a shard. Blocks and entries count together, as whole pages and as they are charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,6 +13,17 @@ pub struct Quota {
     pub bytes_max: u64,
     /// Tokens of blocks; `None` when bytes alone decide.
     pub tokens_max: Option<u64>,
+    /// The order in which its blocks give way; `None` for the shard's.
+    pub policy: Option<PolicyKind>,
+}
+
+impl Quota {
+    /// What holds for a domain of which nothing is said.
+    pub const NONE: Self = Self {
+        bytes_max: u64::MAX,
+        tokens_max: None,
+        policy: None,
+    };
 }
 
 /// Whose an entry is: what its key begins with.
@@ -68,8 +79,12 @@ impl DomainUse {
 pub(crate) struct Account {
     pub(crate) place: DomainPlace,
     pub(crate) quota: Quota,
-    /// Its own blocks, least recently used first: whatever policy the shard runs, whose order is one of all domains.
-    pub(crate) order: Lru,
+    /// Its policy, where that is another than the shard's. It is *apart* then: the shard's knows nothing of its blocks.
+    pub(crate) own: Option<PolicyKind>,
+    /// Its blocks, by its own policy or else least recently used first.
+    pub(crate) order: Box<dyn Policy>,
+    /// Its part of the shard's working set, while it is apart.
+    pub(crate) working: f64,
 }
 
 /// Every domain that has a quota.
@@ -97,10 +112,28 @@ impl Quotas {
         self.owners.get(owner).copied()
     }
 
-    /// Takes every account out, to be put back as quotas say now.
-    pub(crate) fn take(&mut self) -> BTreeMap<ArenaId, Account> {
-        self.owners.clear();
-        std::mem::take(&mut self.accounts)
+    pub(crate) fn all(&self) -> Vec<(DomainPlace, Quota)> {
+        let accounts = self.accounts.values();
+        accounts
+            .map(|account| (account.place, account.quota))
+            .collect()
+    }
+
+    pub(crate) fn apart(&self) -> impl Iterator<Item = &Account> {
+        self.accounts
+            .values()
+            .filter(|account| account.own.is_some())
+    }
+
+    pub(crate) fn apart_mut(&mut self) -> impl Iterator<Item = &mut Account> {
+        self.accounts
+            .values_mut()
+            .filter(|account| account.own.is_some())
+    }
+
+    pub(crate) fn remove(&mut self, place: &DomainPlace) {
+        self.owners.remove(&place.owner);
+        self.accounts.remove(&place.arena);
     }
 
     pub(crate) fn insert(&mut self, account: Account) {

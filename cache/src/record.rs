@@ -105,6 +105,10 @@ impl Record {
         Leeway::numbered(self.state >> STATE_LEEWAY_SHIFT)
     }
 
+    pub(crate) const fn end_leeway(&mut self) {
+        self.state &= !(Leeway::TERMS_MAX << STATE_LEEWAY_SHIFT);
+    }
+
     /// First page of the payload: with the arena, the name of the holding.
     pub(crate) const fn first(&self) -> u32 {
         self.first

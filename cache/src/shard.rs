@@ -35,6 +35,7 @@ mod entries;
 mod limits;
 mod listing;
 mod lookup;
+mod orders;
 mod paging;
 mod quota;
 mod recast;
@@ -164,6 +165,7 @@ pub struct Shard {
     reservations: Reservations,
     entries: Entries,
     quotas: Quotas,
+    working: orders::WorkingSet,
     /// Blocks with a time to live.
     timed_blocks: u64,
     /// Regions whose purge still goes on.
@@ -177,6 +179,8 @@ pub struct Shard {
     is_pressed: bool,
     /// What reading a byte of a block that was made smaller costs, as it was last told; none while blocks are not to be.
     shrink_cost: Option<f32>,
+    /// The block that was last looked at for being made smaller.
+    shrink_at: u32,
     /// Bytes of the payloads of all blocks in the table.
     payload_bytes: u64,
     counted: ShardStats,
@@ -212,6 +216,7 @@ impl Shard {
             reservations: Reservations::default(),
             entries: Entries::default(),
             quotas: Quotas::default(),
+            working: orders::WorkingSet::default(),
             timed_blocks: 0,
             purging: 0,
             retired: Vec::new(),
@@ -219,6 +224,7 @@ impl Shard {
             changes: Vec::new(),
             is_pressed: false,
             shrink_cost: None,
+            shrink_at: 0,
             payload_bytes: 0,
             counted: ShardStats::default(),
         }
@@ -284,7 +290,7 @@ impl Shard {
                 effects.push(self.evict(ticket, goal, batch_max, shrink));
             }
             Event::Recast { ticket, recast } => self.recast(ticket, &recast, effects),
-            Event::Dismiss { key } => self.dismiss(&key),
+            Event::KeepRaw { key } => self.keep_raw(&key),
             Event::Gather { ticket, blocks_max } => {
                 let blocks = self.gather(blocks_max);
                 effects.push(Effect::Scattered { ticket, blocks });

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ultrakv_actors::Encoding;
-use ultrakv_cache::Quota;
+use ultrakv_cache::{PolicyKind, Quota};
 use ultrakv_config::{ClusterSettings, Strategy};
 
 use crate::block::{BlockOptions, BlockReports};
@@ -112,13 +112,14 @@ fn encodings(settings: &ultrakv_config::Settings) -> BTreeMap<String, ServiceEnc
 
 fn quotas(settings: &ultrakv_config::Settings) -> BTreeMap<String, Quota> {
     let services = settings.services.iter();
-    let limited =
-        services.filter(|(_, service)| service.bytes_max.is_some() || service.tokens_max.is_some());
-    limited
+    services
         .map(|(name, service)| {
             let quota = Quota {
                 bytes_max: service.bytes_max.unwrap_or(u64::MAX),
                 tokens_max: service.tokens_max,
+                policy: service
+                    .strategy
+                    .and_then(|own| PolicyKind::named(own.policy())),
             };
             (name.clone(), quota)
         })

@@ -1,6 +1,6 @@
 //! What services may use of the cache, made true on this node, and what they use.
 //!
-//! Responsible for which quota holds: the cluster's word where it has one for a service, else the node's settings. It must never decide
+//! Responsible for which quota and which order of eviction hold: the cluster's word where it has one for a service, else the node's settings. It must never decide
 //! who gives way; shards do.
 //!
 //! A quota is for the whole cluster. Every node holds its part of it, and every shard its part of that, since the runs of a service's
@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use ultrakv_actors::{Deadline, RequestError};
-use ultrakv_cache::{DomainPlace, EntryOwner, Quota};
+use ultrakv_cache::{DomainPlace, EntryOwner, PolicyKind, Quota};
+use ultrakv_config::Strategy;
 
 use crate::ClusterHandle;
 use crate::director::Directed;
@@ -88,16 +89,22 @@ impl Directed {
         let nodes = view.members().present().count();
         let nodes = u64::try_from(nodes).unwrap_or(u64::MAX).max(1);
         let shares = shares(&domains, &self.quotas, view);
-        let quotas = shares.into_iter().filter_map(|(sharing, (_, share))| {
-            if share == Share::default() {
-                return None;
-            }
-            let quota = Quota {
-                bytes_max: share.bytes_max.map_or(u64::MAX, |bytes| bytes / nodes),
-                tokens_max: share.tokens_max.map(|tokens| tokens / nodes),
+        let policy_of =
+            |service: &String| match view.services().strategy(service).and_then(Strategy::named) {
+                Some(ordered) => PolicyKind::named(ordered.policy()),
+                None => self.quotas.get(service)?.policy,
             };
-            Some((domains.place(sharing)?, quota))
-        });
+        let quotas = shares
+            .into_iter()
+            .filter_map(|(sharing, (services, share))| {
+                let quota = Quota {
+                    bytes_max: share.bytes_max.map_or(u64::MAX, |bytes| bytes / nodes),
+                    tokens_max: share.tokens_max.map(|tokens| tokens / nodes),
+                    // Blocks that several share have one order.
+                    policy: services.iter().find_map(policy_of),
+                };
+                (quota != Quota::NONE).then_some((domains.place(sharing)?, quota))
+            });
         self.cache.set_quotas(&quotas.collect::<Vec<_>>());
     }
 }

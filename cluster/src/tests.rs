@@ -440,6 +440,7 @@ async fn a_service_at_its_quota_loses_its_own_and_the_clusters_word_replaces_the
     let quota = Quota {
         bytes_max: 60 * PAGE,
         tokens_max: None,
+        policy: None,
     };
     let rig = Rig::with([("a".to_owned(), quota)].into()).await;
     assert_eq!(rig.cluster.quota_parts(), 2, "a node of two shards");

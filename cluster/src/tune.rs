@@ -20,9 +20,9 @@ impl ClusterHandle {
         view.services().strategy(service).map(str::to_owned)
     }
 
-    /// Has every node store a service's blocks as a strategy says, or as its settings do. What is stored stays as it is and can be
+    /// Has every node store and evict a service's blocks as a strategy says, or as its settings do. What is stored stays as it is and can be
     /// read, save where another loss is accepted from now on: such blocks have keys of their own. When this returns it holds on
-    /// this node, and on the others some milliseconds later.
+    /// this node, and on the others some milliseconds later; so does its order of eviction on all.
     ///
     /// # Errors
     /// When there is no such service, no majority, or no answer in time.

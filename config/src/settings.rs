@@ -176,28 +176,14 @@ impl Strategy {
             Self::Adaptive | Self::Paged | Self::Compressed | Self::Quantized => "adaptive",
         }
     }
-
-    /// Whether its name says who goes first, and not only how blocks are stored.
-    pub(crate) const fn is_order(self) -> bool {
-        matches!(self, Self::Lru | Self::Lfu | Self::Adaptive)
-    }
 }
 
 impl Settings {
-    /// Why a service cannot have this strategy of its own while the order of eviction is `policy`; none where it can. For what is
-    /// ordered while a node runs: settings that were loaded were checked.
+    /// Why a service cannot have this strategy of its own; none where it can. For what is ordered while a node runs: settings that were
+    /// loaded were checked.
     #[must_use]
-    pub fn refuses_strategy(
-        &self,
-        service: &str,
-        strategy: Strategy,
-        policy: &str,
-    ) -> Option<Problem> {
-        let mut settings = self.clone();
-        if settings.cache.policy_name() != policy {
-            settings.cache.policy = Some(policy.to_owned());
-        }
-        crate::check::strategy(&settings, service, strategy)
+    pub fn refuses_strategy(&self, service: &str, strategy: Strategy) -> Option<Problem> {
+        crate::check::strategy(self, service, strategy)
     }
 }
 

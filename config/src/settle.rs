@@ -297,7 +297,7 @@ const TOKENS_USEFUL_MIN: u64 = 512;
 
 /// The page of the strategy `paged`: a block that is no multiple of a page wastes an eighth of a default page on the mean, where
 /// arenas can bear four times as many pages.
-const PAGED_PAGE_BYTES: u32 = 16 << 10;
+pub(crate) const PAGED_PAGE_BYTES: u32 = 16 << 10;
 
 /// Settings that nobody typed follow those that somebody did.
 fn derive(loaded: &mut Loaded) {
@@ -307,7 +307,15 @@ fn derive(loaded: &mut Loaded) {
         // Eviction that stops ten points below where it starts frees a batch, not a block at a time.
         cache.watermark_low = (cache.watermark_high - 0.1).max(0.0);
     }
-    if !typed("cache.page_bytes") && cache.strategy == Strategy::Paged {
+    let own = loaded
+        .settings
+        .services
+        .values()
+        .filter_map(|service| service.strategy);
+    let is_paged = own
+        .chain([cache.strategy])
+        .any(|strategy| strategy == Strategy::Paged);
+    if !typed("cache.page_bytes") && is_paged {
         cache.page_bytes = PAGED_PAGE_BYTES;
     }
     if !typed("cache.entry_bytes_max") {

@@ -417,15 +417,6 @@ fn a_policy_that_nobody_registered_keeps_the_node_from_starting() {
             "`adaptive`",
         ],
     );
-    start(
-        "services.bul.strategy=lru",
-        &[
-            "error[config.contradiction]",
-            "`lru`",
-            "`adaptive`",
-            "one order",
-        ],
-    );
 }
 
 #[test]

@@ -45,7 +45,7 @@ pub use encoding::{Encoding, Quality};
 /// How long a block waits for its turn to be encoded. Longer, and it is stored raw: a full cache is no reason to make writers
 /// wait, and every contract accepts raw numbers.
 const ENCODE_WAIT: Duration = Duration::from_millis(250);
-/// How long a victim waits for its turn to be made smaller; meanwhile it takes up room that is short.
+/// How long a block waits for its turn to be made smaller; meanwhile it takes up room that is short.
 const SHRINK_WAIT: Duration = Duration::from_secs(2);
 /// Threads that encode and decode at most: beyond, memory is the limit.
 const TURNS_MAX: usize = 8;

@@ -20,6 +20,7 @@ impl CacheHandle {
         let part = |quota: &Quota| Quota {
             bytes_max: quota.bytes_max / shards,
             tokens_max: quota.tokens_max.map(|tokens_max| tokens_max / shards),
+            ..*quota
         };
         let quotas = quotas.iter().map(|(place, quota)| (*place, part(quota)));
         self.inner.arenas.set_quotas(quotas.collect());

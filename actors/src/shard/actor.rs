@@ -12,7 +12,7 @@ use ultrakv_cache::{BlockKey, Effect, Event, Leeway, Lent, ReservationId, Shrink
 use super::budget::Excess;
 use super::lease::{LentBlock, Reservation};
 use super::message::{
-    ArenaPurge, Ask, Committed, Relief, Reserved, ShardMsg, Turn, Victim, Wanted,
+    ArenaPurge, Ask, Candidate, Committed, Relief, Reserved, ShardMsg, Turn, Wanted,
 };
 use super::port::Life;
 pub(crate) use super::state::ShardLink;
@@ -74,8 +74,8 @@ impl Actor for ShardActor {
             ShardMsg::Recast(ask) => answer(state, ask, |state, recast| {
                 reserve(state, |ticket| Event::Recast { ticket, recast })
             }),
-            ShardMsg::Dismiss(ask) => answer(state, ask, |state, key| {
-                state.feed(Event::Dismiss { key });
+            ShardMsg::KeepRaw(ask) => answer(state, ask, |state, key| {
+                state.feed(Event::KeepRaw { key });
             }),
             ShardMsg::Commit {
                 reservation,
@@ -322,34 +322,34 @@ fn evict(state: &mut ShardState, turn: Turn) -> Relief {
         else {
             not_an_answer(&effect)
         };
-        let victims = shrinkable.into_iter().filter_map(|victim| {
-            let arena = victim.lent.arena;
-            Some(Victim {
-                key: victim.key,
-                is_first: victim.is_first,
-                leeway: victim.leeway,
-                block: state.lend(victim.lent, arena)?,
+        let candidates = shrinkable.into_iter().filter_map(|candidate| {
+            let arena = candidate.lent.arena;
+            Some(Candidate {
+                key: candidate.key,
+                is_first: candidate.is_first,
+                leeway: candidate.leeway,
+                block: state.lend(candidate.lent, arena)?,
             })
         });
-        let victims = victims.collect();
+        let candidates = candidates.collect();
         let usage = state.shard.stats().usage;
         let kept = Excess::above(&usage, &budget, budget.watermark_low).is_none();
         relief = Relief {
             more: more && !kept,
-            victims,
+            candidates,
         };
     }
     let report = state.report();
     state.meters.publish(report);
     // Not after a turn that other turns or moves began: what could not be moved waits for the next tick.
-    if !turn.begun && relief.victims.is_empty() && !relief.more && report.scattered > 0 {
-        relief.victims = scattered(state);
+    if !turn.begun && relief.candidates.is_empty() && !relief.more && report.scattered > 0 {
+        relief.candidates = scattered(state);
     }
     relief
 }
 
 /// Blocks that lie in several pieces and could be in one.
-fn scattered(state: &mut ShardState) -> Vec<Victim> {
+fn scattered(state: &mut ShardState) -> Vec<Candidate> {
     let effect = state.ask(|ticket| Event::Gather {
         ticket,
         blocks_max: GATHER_BLOCKS_MAX,
@@ -357,14 +357,14 @@ fn scattered(state: &mut ShardState) -> Vec<Victim> {
     let Effect::Scattered { blocks, .. } = effect else {
         not_an_answer(&effect)
     };
-    let victim = |(key, lent): (BlockKey, Lent)| {
+    let candidate = |(key, lent): (BlockKey, Lent)| {
         let arena = lent.arena;
-        Some(Victim {
+        Some(Candidate {
             key,
             is_first: false,
             leeway: Leeway::NONE,
             block: state.lend(lent, arena)?,
         })
     };
-    blocks.into_iter().filter_map(victim).collect()
+    blocks.into_iter().filter_map(candidate).collect()
 }

@@ -42,8 +42,8 @@ pub(crate) enum ShardMsg {
     Reserve(Ask<Box<ReserveBlock>, Reserved>),
     /// Give pages for another form of a block, if they are free.
     Recast(Ask<Box<Recast>, Reserved>),
-    /// Let a victim go that was to be made smaller, unless it is wanted by now.
-    Dismiss(Ask<BlockKey, ()>),
+    /// Leave a block as it is that could not be made smaller.
+    KeepRaw(Ask<BlockKey, ()>),
     /// The pages are filled. Without a deadline of its own: the work is done.
     Commit {
         reservation: ReservationId,
@@ -151,13 +151,13 @@ pub(crate) struct Turn {
     pub(crate) batch_blocks_max: u32,
     /// Whether earlier turns began: then down to the low watermark, else only from the high one.
     pub(crate) begun: bool,
-    /// Victims that may be made smaller instead.
+    /// Blocks that may be made smaller instead.
     pub(crate) shrink: Shrink,
 }
 
-/// A block that is to be put into other pages: a victim in fewer bytes, or one that lies in pieces as it is.
+/// A block that is to be put into other pages: in fewer bytes, or one that lies in pieces as it is.
 #[derive(Debug)]
-pub(crate) struct Victim {
+pub(crate) struct Candidate {
     pub(crate) key: BlockKey,
     /// Whether it begins its chain.
     pub(crate) is_first: bool,
@@ -172,5 +172,5 @@ pub(crate) struct Relief {
     /// Whether the shard is still above its low watermark and another turn may help.
     pub(crate) more: bool,
     /// Blocks that stay until they are in other pages, or cannot be.
-    pub(crate) victims: Vec<Victim>,
+    pub(crate) candidates: Vec<Candidate>,
 }

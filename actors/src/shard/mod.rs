@@ -22,6 +22,6 @@ pub(crate) use arenas::Arenas;
 pub use lease::LeasedBlock;
 pub(crate) use lease::{LentBlock, Reservation};
 pub use message::{ArenaPurge, BlockPage};
-pub(crate) use message::{Committed, Relief, Reserved, ShardMsg, Turn, Victim, Wanted};
+pub(crate) use message::{Candidate, Committed, Relief, Reserved, ShardMsg, Turn, Wanted};
 pub(crate) use port::ShardPort;
 pub use report::{PolicyReport, ShardReport};

@@ -47,7 +47,7 @@ pub(crate) struct ShardPort {
     pub(crate) not_admitted: NotAdmitted,
     /// Set while the eviction actor was told of pressure and has not looked yet.
     pub(crate) pressed: AtomicBool,
-    /// Set while victims of it are made smaller: until then it is not known how much room that makes.
+    /// Set while blocks of it are made smaller: until then it is not known how much room that makes.
     pub(crate) shrinking: AtomicBool,
     /// Turns of eviction it was given.
     #[cfg(test)]

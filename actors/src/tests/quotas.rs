@@ -23,6 +23,7 @@ async fn a_domain_keeps_to_its_quota_and_another_keeps_its_blocks_also_after_a_s
     let quota = Quota {
         bytes_max: 20 * BLOCK_BYTES,
         tokens_max: None,
+        policy: None,
     };
     rig.cache.set_quotas(&[(place(&rig.domain), quota)]);
     let places = [place(&rig.domain), place(&calm)];

@@ -1,4 +1,4 @@
-//! Victims that are made smaller instead of going, by real coders beside a real shard.
+//! Blocks that are made smaller so that others need not go, by real coders beside a real shard.
 
 use std::time::Duration;
 

@@ -538,8 +538,8 @@ impl Policy for Adaptive {
         is_worth
     }
 
-    fn weighs_bytes(&self) -> bool {
-        true
+    fn worth(&self, id: BlockId) -> Option<f64> {
+        Some(self.score_of(id.0, &self.records[id.0]).into())
     }
 
     fn revise(&mut self, id: BlockId, facts: &Facts) {

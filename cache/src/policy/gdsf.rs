@@ -157,8 +157,9 @@ impl Policy for Gdsf {
         None
     }
 
-    fn weighs_bytes(&self) -> bool {
-        true
+    fn worth(&self, id: BlockId) -> Option<f64> {
+        let record = &self.records[id.0];
+        Some(f64::from(record.uses) * record.value)
     }
 
     fn revise(&mut self, id: BlockId, facts: &Facts) {

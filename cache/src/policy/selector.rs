@@ -207,8 +207,8 @@ impl Policy for Selector {
         is_admitted
     }
 
-    fn weighs_bytes(&self) -> bool {
-        self.leading().order.weighs_bytes()
+    fn worth(&self, id: BlockId) -> Option<f64> {
+        self.leading().order.worth(id)
     }
 
     fn revise(&mut self, id: BlockId, facts: &Facts) {

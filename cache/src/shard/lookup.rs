@@ -93,7 +93,7 @@ impl Shard {
 
     /// One request uses these blocks.
     fn count_use(&mut self, blocks: Vec<BlockId>) {
-        self.policy.begin(self.now);
+        self.begin_request(&blocks);
         for id in self.ends(blocks) {
             self.note(id, |policy, forest| policy.touch(forest, id));
         }
@@ -102,7 +102,8 @@ impl Shard {
     /// Passes a hint on.
     pub(super) fn expect_use(&mut self, keys: &[BlockKey], ms: u64) {
         for id in self.ends(self.find_all(keys)) {
-            self.policy.expect_use(id, self.now, ms);
+            let now = self.now;
+            self.note(id, |policy, _| policy.expect_use(id, now, ms));
         }
     }
 

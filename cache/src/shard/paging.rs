@@ -8,7 +8,6 @@ use crate::effect::Lent;
 use crate::forest::BlockId;
 use crate::key::BlockKey;
 use crate::policy::path;
-use crate::shard::room::Need;
 
 /// Blocks in several pieces that are looked at by one event.
 const GATHER_LOOKS: usize = 256;
@@ -83,15 +82,7 @@ impl Shard {
         let fits = |id: &BlockId| {
             let record = &self.table.records[id.0];
             let extents = self.table.extents(*id, self.config.page_bytes);
-            let need = Need {
-                bytes: self.bytes_of(&extents),
-                tokens: u64::from(record.tokens()),
-                blocks: 1,
-            };
-            record.leases == 0
-                && self.is_live(*id)
-                && self.regions[record.arena].arena.has_range(extents.pages())
-                && self.may_lie_twice(record.arena, &need)
+            self.may_be_recast(*id) && self.regions[record.arena].arena.has_range(extents.pages())
         };
         let found: Vec<BlockId> = looked.filter(fits).take(blocks_max).collect();
         let lend = |id: BlockId| Some((*self.forest.key(id), self.lend_one(id, None)?));

@@ -1,8 +1,9 @@
 //! Responsible for keeping each domain to its quota at the cost of nobody but itself. It must never know why a domain has the quota that it
 //! has.
 //!
-//! A block or entry that would take its domain beyond its quota comes in when others of the same domain went: blocks first, least recently
-//! used, then cached entries. Where nothing of the domain may go, it is refused. Afterwards the limits of the whole shard hold as for
+//! A block or entry that would take its domain beyond its quota comes in when others of the same domain went: blocks first, by its own
+//! policy or else least recently used, then cached entries.
+//! Where nothing of the domain may go, it is refused. Afterwards the limits of the whole shard hold as for
 //! everybody. What a domain holds when its quota is lowered goes as far as it may go; the rest stays, and nothing comes in beside it.
 
 use super::Shard;
@@ -10,10 +11,10 @@ use super::room::Need;
 use super::store::Denied;
 use crate::effect::PutRefusal;
 use crate::entry::EntryId;
-use crate::event::{ArenaId, Pin};
-use crate::forest::{BlockId, Forest};
-use crate::policy::{Facts, Lru, Policy, Rank, victim_sparing};
-use crate::quota::{Account, DomainPlace, DomainUse, EntryOwner, Quota};
+use crate::event::ArenaId;
+use crate::forest::BlockId;
+use crate::policy::{Rank, victim_sparing};
+use crate::quota::{DomainPlace, DomainUse, EntryOwner, Quota};
 use crate::shard::rank_of;
 
 impl Shard {
@@ -39,63 +40,26 @@ impl Shard {
         )
     }
 
-    /// Has every policy that knows a block take note of something: the shard's, and its own domain's order.
-    pub(super) fn note(&mut self, id: BlockId, note: impl Fn(&mut dyn Policy, &Forest)) {
-        note(self.policy.as_mut(), &self.forest);
-        if self.quotas.is_empty() {
-            return;
-        }
-        let arena = self.regions[self.table.records[id.0].arena].id;
-        if let Some(account) = self.quotas.get_mut(arena) {
-            note(&mut account.order, &self.forest);
-        }
-    }
-
     /// Puts these quotas in the place of all that were.
     pub(super) fn set_quotas(&mut self, quotas: &[(DomainPlace, Quota)]) {
-        let mut known = self.quotas.take();
+        for (known, _) in self.quotas.all() {
+            if quotas.iter().all(|(place, _)| *place != known) {
+                self.rejoin(known.arena);
+                self.quotas.remove(&known);
+            }
+        }
+        let mut is_stale = false;
         for (place, quota) in quotas {
-            let order = match known.remove(&place.arena) {
-                Some(account) => account.order,
-                None => self.order_of(place.arena),
-            };
-            self.quotas.insert(Account {
-                place: *place,
-                quota: *quota,
-                order,
-            });
+            is_stale |= self.keep_account(*place, *quota);
+        }
+        if is_stale {
+            self.renew();
         }
         for (place, _) in quotas {
             while self.lacks_own_room(place.arena, 0, 0) && self.evict_own(place.arena, None, None)
             {
             }
         }
-    }
-
-    /// The order of what a domain has already; nobody remembers when each was used.
-    fn order_of(&self, arena: ArenaId) -> Lru {
-        const UNWEIGHED: Facts = Facts {
-            bytes: 0,
-            depth: 0,
-            cost: 0.0,
-        };
-        let mut order = Lru::new();
-        let Some(slot) = self.regions.slot(arena) else {
-            return order;
-        };
-        for id in (0..self.forest.slots()).map(BlockId) {
-            let record = &self.table.records[id.0];
-            if !record.is_stored() || record.arena != slot {
-                continue;
-            }
-            order.admit(&self.forest, id, &UNWEIGHED);
-            if record.leases > 0 || record.pin() == Pin::Hard {
-                order.suspend(id);
-            } else if record.pin() == Pin::Soft {
-                order.resume(id, Rank::Last);
-            }
-        }
-        order
     }
 
     /// Evicts of a block's own domain until the block fits its quota.
@@ -162,7 +126,7 @@ impl Shard {
             return false;
         };
         let owner = account.place.owner;
-        let order = &mut account.order;
+        let order = account.order.as_mut();
         if let Some(victim) = victim_sparing(order, &self.forest, None, spared, rank) {
             self.evict_victim(victim);
             return true;

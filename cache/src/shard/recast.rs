@@ -1,10 +1,10 @@
-//! Responsible for blocks that take another form while they are here: which victims are worth it, and how one set of pages takes the
+//! Responsible for blocks that take another form while they are here: which are worth it, and how one set of pages takes the
 //! place of another. It must never know how numbers are encoded, nor who does it.
 //!
 //! ```text
 //! Evict ──▶ lent to be made smaller ──▶ Recast ──▶ pages for the new form ──Commit──▶ the block lies there, and its readers keep the
 //!                   │                      │ no room                                  former pages until the last of them is done
-//!                   └──────── Dismiss ◀────┘
+//!                   └─────── KeepRaw ◀─────┘
 //! ```
 
 use super::{Remains, Shard, count, rank_of};
@@ -25,32 +25,58 @@ use crate::time::Now;
 /// The part of its bytes that a raw block is taken to save before it was tried: what the exact rungs save of 16-bit numbers.
 const SAVED_SHARE: f32 = 0.25;
 
+/// Blocks that are looked at for each victim. Of those worth making smaller, about one in so many is not found before others go.
+const SHRINK_LOOKS: u32 = 128;
+
 impl Shard {
-    /// Whether a victim loses less value for each byte freed when it is stored in fewer bytes than when it goes. What it saves a
-    /// request is lost with the one, and the time for decoding it with the other; that it is used at all is as likely in both, and
-    /// cancels out.
-    pub(super) fn loses_less_in_fewer_bytes(&self, id: BlockId) -> bool {
-        let Some(cost_a_byte) = self.shrink_cost.filter(|_| self.policy.weighs_bytes()) else {
-            return false;
-        };
+    /// What a block loses for each byte freed when it is made smaller, as a part of what it would lose by going: the time for decoding
+    /// it against that for computing it again. `None` unless it may be made smaller, and that is the lesser loss.
+    pub(super) fn shrink_loss(&self, id: BlockId) -> Option<f32> {
+        let cost_a_byte = self.shrink_cost?;
         let record = &self.table.records[id.0];
+        if !record.is_stored() || record.leeway() == Leeway::NONE || record.pin() == Pin::Hard {
+            return None;
+        }
         let header = record.header();
-        record.leeway() != Leeway::NONE
-            && header.codec == Codec::Raw
-            && header.is_exact()
-            && self.pages(header.payload_bytes) > 1
-            && cost_a_byte * as_f32(header.payload_bytes) < self.facts_of(id).cost * SAVED_SHARE
+        if header.codec != Codec::Raw || !header.is_exact() || self.pages(header.payload_bytes) < 2
+        {
+            return None;
+        }
+        let decoding = cost_a_byte * as_f32(header.payload_bytes);
+        Some(decoding / (self.facts_of(id).cost * SAVED_SHARE)).filter(|loss| *loss < 1.0)
     }
 
-    /// Lends a victim to whoever makes it smaller; it stands aside until then.
-    pub(super) fn lend_to_shrink(&mut self, id: BlockId) -> Option<Shrinkable> {
-        let lent = self.lend_one(id, None)?;
-        Some(Shrinkable {
-            key: *self.forest.key(id),
-            is_first: self.forest.depth(id) == 0,
-            leeway: self.table.records[id.0].leeway(),
-            lent,
-        })
+    /// Lends blocks that lose no more for each byte freed by being made smaller than `victim` does by going. A hand goes round all
+    /// blocks for them: the victim itself would be the next one again, smaller, and room is gained only by those that stay.
+    pub(super) fn lend_to_shrink(&mut self, victim: BlockId, blocks_max: u32) -> Vec<Shrinkable> {
+        let mut found = Vec::new();
+        let order = self.order_of(victim);
+        let Some(at_stake) = self.policy(order).worth(victim) else {
+            return found;
+        };
+        let slots = self.forest.slots();
+        for _ in 0..SHRINK_LOOKS.min(slots) {
+            if count(found.len()) >= u64::from(blocks_max) {
+                break;
+            }
+            self.shrink_at = (self.shrink_at + 1) % slots;
+            let id = BlockId(self.shrink_at);
+            if let Some(loss) = self.shrink_loss(id)
+                && self.may_be_recast(id)
+                && self.order_of(id) == order
+                && let Some(worth) = self.policy(order).worth(id)
+                && worth * f64::from(loss) <= at_stake
+                && let Some(lent) = self.lend_one(id, None)
+            {
+                found.push(Shrinkable {
+                    key: *self.forest.key(id),
+                    is_first: self.forest.depth(id) == 0,
+                    leeway: self.table.records[id.0].leeway(),
+                    lent,
+                });
+            }
+        }
+        found
     }
 
     pub(super) fn recast(&mut self, ticket: Ticket, recast: &Recast, effects: &mut Vec<Effect>) {
@@ -118,9 +144,20 @@ impl Shard {
         Some((self.reservations.open(reservation), arena, extents))
     }
 
+    /// Whether nobody reads a block, and there is room for it once more.
+    pub(super) fn may_be_recast(&self, id: BlockId) -> bool {
+        let record = &self.table.records[id.0];
+        let need = Need {
+            bytes: self.bytes_of(&self.table.extents(id, self.config.page_bytes)),
+            tokens: u64::from(record.tokens()),
+            blocks: 1,
+        };
+        record.leases == 0 && self.is_live(id) && self.may_lie_twice(record.arena, &need)
+    }
+
     /// Whether there is room for another form of a block. Both forms lie here for a while: neither the shard's limits nor the
     /// domain's quota may be exceeded by that.
-    pub(super) fn may_lie_twice(&self, arena: u16, need: &Need) -> bool {
+    fn may_lie_twice(&self, arena: u16, need: &Need) -> bool {
         let domain = self.regions[arena].id;
         self.fits(need) && !self.lacks_own_room(domain, need.bytes, need.tokens)
     }
@@ -201,14 +238,10 @@ impl Shard {
         }
     }
 
-    /// Lets a victim go that stayed to be made smaller, unless it is wanted by now.
-    pub(super) fn dismiss(&mut self, key: &BlockKey) {
+    /// A block that could not be made smaller is not tried again: else nothing would go for as long as it is here.
+    pub(super) fn keep_raw(&mut self, key: &BlockKey) {
         if let Some(id) = self.find_live(key) {
-            let record = &self.table.records[id.0];
-            let is_free = record.leases == 0 && record.pin() != Pin::Hard;
-            if is_free && self.forest.is_leaf(id) {
-                self.evict_victim(id);
-            }
+            self.table.records[id.0].end_leeway();
         }
     }
 }

@@ -8,9 +8,8 @@ use crate::entry::EntryId;
 use crate::event::{Pin, Shrink, Ticket};
 use crate::forest::BlockId;
 use crate::lease::Holding;
-use crate::policy::Rank;
-use crate::policy::{Newcomer, victim_sparing};
-use crate::shard::rank_of;
+use crate::policy::Newcomer;
+use crate::shard::orders::Order;
 use crate::shard::store::Denied;
 use crate::time::Now;
 
@@ -50,12 +49,12 @@ impl Shard {
     pub(super) fn make_room(
         &mut self,
         need: &Need,
-        newcomer: &Newcomer<'_>,
+        (order, newcomer): (Order, &Newcomer<'_>),
         is_pinned: bool,
     ) -> Result<(), Denied> {
         while !self.fits(need) {
-            if let Some(victim) = self.victim(Some(newcomer), newcomer.parent) {
-                if !is_pinned && !self.policy.admits(&self.forest, newcomer, victim) {
+            if let Some(victim) = self.victim(Some((order, newcomer)), newcomer.parent) {
+                if !is_pinned && !self.admits(order, newcomer, victim) {
                     return Err(Denied::NotAdmitted);
                 }
                 self.evict_victim(victim);
@@ -82,17 +81,6 @@ impl Shard {
         (bytes - self.usage.bytes, tokens - self.usage.tokens)
     }
 
-    /// The block to go next, other than `spared`.
-    fn victim(
-        &mut self,
-        newcomer: Option<&Newcomer<'_>>,
-        spared: Option<BlockId>,
-    ) -> Option<BlockId> {
-        let pin = spared.map(|id| self.table.records[id.0].pin());
-        let rank = || pin.map_or(Rank::Normal, rank_of);
-        victim_sparing(self.policy.as_mut(), &self.forest, newcomer, spared, rank)
-    }
-
     /// Evicts the cached entry least recently used; answers its bytes.
     pub(super) fn evict_entry(&mut self, spared: Option<EntryId>) -> Option<u64> {
         let id = self.entries.victim(spared)?;
@@ -100,8 +88,8 @@ impl Shard {
         Some(self.drop_entry(id))
     }
 
-    /// Lets victims go until the goal is reached. Of those that lose less in fewer bytes some are lent for that; once they are as
-    /// many as may be, the others wait until it is known what that freed.
+    /// Lets victims go until the goal is reached, or until blocks are found that had better be made smaller: those are lent for that,
+    /// and victims wait until it is known what it freed.
     pub(super) fn evict(
         &mut self,
         ticket: Ticket,
@@ -125,16 +113,11 @@ impl Shard {
                 break;
             }
             let victim = self.victim(None, None);
-            if lacks_bytes
-                && shrink.blocks_max > 0
-                && let Some(id) = victim.filter(|id| self.loses_less_in_fewer_bytes(*id))
-            {
-                if crate::shard::count(shrinkable.len()) >= u64::from(shrink.blocks_max) {
+            // Smaller blocks cover as many tokens.
+            if let Some(victim) = victim.filter(|_| tokens >= goal.tokens) {
+                shrinkable = self.lend_to_shrink(victim, shrink.blocks_max);
+                if !shrinkable.is_empty() {
                     break;
-                }
-                if let Some(lent) = self.lend_to_shrink(id) {
-                    shrinkable.push(lent);
-                    continue;
                 }
             }
             if let Some((freed_bytes, freed_tokens)) = victim.map(|id| self.evict_victim(id)) {

@@ -32,7 +32,7 @@ pub struct Standing {
     pub tokens: u32,
     /// How it is stored.
     pub codec: Codec,
-    /// Whether it is stored in fewer bytes when its turn comes, and goes only if that does not help.
+    /// Whether it may be stored in fewer bytes when room is short.
     pub shrinks: bool,
     /// What the policy says of it.
     pub explanation: Explanation,
@@ -63,11 +63,6 @@ impl Standing {
         if self.pin == Pin::Soft {
             return "it is pinned softly, so it goes only when no other block can".to_owned();
         }
-        if self.shrinks {
-            return "nothing holds it: when its score is the lowest of those that can go, it is stored in fewer bytes first, which loses \
-                    less for each byte freed"
-                .to_owned();
-        }
         "nothing holds it: it goes when its score is the lowest of those that can".to_owned()
     }
 }
@@ -81,8 +76,9 @@ impl Shard {
     /// The blocks that would go next if nothing changed, the first to go first, `many` at most; see
     /// [`crate::Policy::outlook`].
     pub fn outlook(&self, many: usize) -> Vec<Standing> {
-        let ids = self.policy.outlook(&self.forest, many);
-        ids.into_iter().map(|id| self.standing(id)).collect()
+        let orders = self.orders_in_turn().into_iter();
+        let ids = orders.flat_map(|order| self.policy(order).outlook(&self.forest, many));
+        ids.take(many).map(|id| self.standing(id)).collect()
     }
 
     /// How the policy is doing.
@@ -93,6 +89,7 @@ impl Shard {
     fn standing(&self, id: BlockId) -> Standing {
         let record = &self.table.records[id.0];
         let parent = self.forest.parent(id);
+        let policy = self.policy(self.order_of(id));
         Standing {
             key: *self.forest.key(id),
             parent: parent.map(|parent| *self.forest.key(parent)),
@@ -105,8 +102,8 @@ impl Shard {
             bytes: self.bytes_of(&self.table.extents(id, self.config.page_bytes)),
             tokens: record.tokens(),
             codec: record.header().codec,
-            shrinks: self.loses_less_in_fewer_bytes(id),
-            explanation: self.policy.explain(&self.forest, id),
+            shrinks: self.shrink_loss(id).is_some() && policy.worth(id).is_some(),
+            explanation: policy.explain(&self.forest, id),
         }
     }
 }

@@ -69,10 +69,15 @@ impl Shard {
         }
         let arena = self.region_for(block.arena, effects)?;
         let parent = block.parent.and_then(|parent| self.forest.find(&parent));
+        let order = self.order_in(block.arena);
+        let parent = parent.filter(|parent| self.order_of(*parent) == order);
+        self.count_working(order);
         let is_pinned = block.retain.pin != Pin::None;
         let room = self
             .make_own_room(block.arena, &need, parent)
-            .and_then(|()| self.make_room(&need, &self.newcomer(&block, parent), is_pinned))
+            .and_then(|()| {
+                self.make_room(&need, (order, &self.newcomer(&block, parent)), is_pinned)
+            })
             .and_then(|()| self.make_region_room(arena, pages, parent));
         if let Err(denied) = room {
             self.retired.push(arena); // To be closed if it was opened for nothing.

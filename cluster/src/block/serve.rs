@@ -285,7 +285,7 @@ pub(super) async fn act_here(
         cache.expect(domain, addresses, ms, deadline).await?;
         return Ok(vec![Code::Done; addresses.len()]);
     }
-    let found = cache.get(domain, addresses, deadline).await?;
+    let found = cache.hold(domain, addresses, deadline).await?;
     let found: Vec<bool> = found.iter().map(Option::is_some).collect();
     let theirs: Vec<_> = addresses
         .iter()

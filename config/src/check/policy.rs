@@ -1,17 +1,14 @@
 //! Which policy runs, and which strategies of services can run beside it. It must never know how a policy works, nor which
 //! there are: whoever loads the settings says that.
-//!
-//! A node has one order of eviction, because its budget is one: a victim is the block that is worth least of all services', and
-//! scores of two policies cannot be compared. So a service chooses how its blocks are stored, and not who goes first.
 
 use super::problem;
 use crate::key::SERVICES_SECTION;
 use crate::problem::{Origin, Problem};
 use crate::settings::Strategy;
-use crate::settle::Loaded;
+use crate::settle::{Loaded, PAGED_PAGE_BYTES};
 use crate::suggest::closest;
 
-/// An unknown policy, and services that ask for another order than the node's.
+/// An unknown policy, and services that ask for pages of another size.
 pub(super) fn check(loaded: &Loaded, policies: &[&'static str], problems: &mut Vec<Problem>) {
     let cache = &loaded.settings.cache;
     if let Some(name) = &cache.policy
@@ -23,32 +20,20 @@ pub(super) fn check(loaded: &Loaded, policies: &[&'static str], problems: &mut V
     check_services(loaded, problems);
 }
 
-/// Services that ask for another order than the node's, or for pages of another size.
+/// Services that ask for smaller pages than the node has.
 pub(super) fn check_services(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let cache = &loaded.settings.cache;
+    if cache.page_bytes <= PAGED_PAGE_BYTES || cache.strategy == Strategy::Paged {
+        return;
+    }
     for (service, settings) in &loaded.settings.services {
-        let Some(strategy) = settings.strategy else {
-            continue;
-        };
-        let key = format!("{SERVICES_SECTION}.{service}.strategy");
-        let policy = cache.policy_name();
-        // Where the order has a name of its own, strategies that name none say only how blocks are stored.
-        let is_order_other =
-            policy != strategy.policy() && (cache.policy.is_none() || strategy.is_order());
-        if is_order_other {
+        if settings.strategy == Some(Strategy::Paged) {
+            let key = format!("{SERVICES_SECTION}.{service}.strategy");
             let reason = format!(
-                "`{}` evicts by `{}` and this node by `{policy}`: all services of a node share its budget, and so one order",
-                strategy.name(),
-                strategy.policy(),
+                "`paged` asks for small pages, and all of this node have {} bytes",
+                cache.page_bytes
             );
-            let hint = "leave it out, or give cache.strategy the same order on this node";
-            problems.push(problem(loaded, &key, "config.contradiction", reason, hint));
-        } else if strategy == Strategy::Paged && cache.strategy != Strategy::Paged {
-            let reason = format!(
-                "`paged` is about pages, which have one size on a node, and cache.strategy is `{}`",
-                cache.strategy.name()
-            );
-            let hint = "leave it out, or set cache.strategy to `paged` or cache.page_bytes";
+            let hint = "leave it out, or start the node with a cache.page_bytes of 16KiB or less";
             problems.push(problem(loaded, &key, "config.contradiction", reason, hint));
         }
     }
@@ -126,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_stores_as_it_likes_in_the_nodes_order() {
+    fn a_service_has_any_strategy_but_small_pages_among_large_ones() {
         let check = |node: &[(&str, &str)], strategy, is_accepted: bool| {
             let mut flags = node.to_vec();
             flags.push(("services.bul.strategy", strategy));
@@ -137,17 +122,14 @@ mod tests {
                 assert!(told.contains("hint: leave it out"), "{told}");
             }
         };
-        for strategy in ["adaptive", "compressed", "quantized"] {
+        for strategy in super::Strategy::ALL.map(super::Strategy::name) {
             check(&[], strategy, true);
-            check(&[("cache.strategy", "lru")], strategy, false);
+            check(&[("cache.policy", "s3-fifo")], strategy, true);
+            check(
+                &[("cache.page_bytes", "64KiB")],
+                strategy,
+                strategy != "paged",
+            );
         }
-        check(&[], "lru", false);
-        check(&[], "lfu", false);
-        check(&[], "paged", false);
-        check(&[("cache.strategy", "paged")], "paged", true);
-        check(&[("cache.strategy", "paged")], "quantized", true);
-        check(&[("cache.policy", "s3-fifo")], "compressed", true);
-        check(&[("cache.policy", "s3-fifo")], "lru", false);
-        check(&[("cache.policy", "lru")], "lru", true);
     }
 }

@@ -49,7 +49,7 @@ const KEYS: &[ServiceKey] = &[
         "strategy",
         Kind::Choice(STRATEGIES),
         strategy,
-        "How the service's blocks are stored, whatever the node says; its order of eviction is the node's."
+        "How the service's blocks are stored and which of them go first, whatever the node says."
     ),
     ServiceKey {
         word: "error_max",

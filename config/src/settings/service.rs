@@ -16,7 +16,7 @@ use crate::value::Rate;
 pub struct ServiceSettings {
     /// Services of one share group reuse each other's blocks; without a group a service shares with nobody.
     pub share_group: Option<String>,
-    /// How its blocks are stored, whatever the node says; as the node says when it is silent. Its order of eviction is the node's.
+    /// How its blocks are stored, whatever the node says; as the node says when it is silent. It names their order of eviction too.
     pub strategy: Option<Strategy>,
     /// The relative error of the attention output that it accepts where blocks are quantized, in millionths; 0 for none at all,
     /// [`crate::ERROR_PPM_DEFAULT`] where nothing is said.

@@ -48,11 +48,11 @@ async fn strategy(
     Ok(Answer(StrategyAnswer::of(&state, name)))
 }
 
-/// Has every node of the cluster store a service's blocks as a strategy says; `null` is what each node's settings say.
+/// Has every node of the cluster store and evict a service's blocks as a strategy says; `null` is what each node's settings say.
 ///
 /// It outlives restarts. Blocks that are there stay as they are and can be read, save where another loss is accepted from now on:
 /// those have keys of their own, and what was stored under the former ones ages out, or is found again when the strategy is changed
-/// back. The order of eviction is each node's and does not change.
+/// back.
 #[utoipa::path(put, path = "/v1/services/{name}/strategy", tag = "policy",
     params(("name" = String, Path, description = "The service.")),
     request_body = StrategyBody,
@@ -72,14 +72,11 @@ async fn strategy_set(
 ) -> Result<Answer<StrategyAnswer>, Problem> {
     known(&state, &name)?;
     let strategy = body.strategy.as_deref().map(strategy_named).transpose()?;
-    if let Some(strategy) = strategy {
-        let policy = state.cluster.policy().recipe().name;
-        if let Some(refused) = state.settings.refuses_strategy(&name, strategy, policy) {
-            let told = format!("{}: {}", refused.key, refused.reason);
-            return Err(Problem::new(StatusCode::CONFLICT, "strategy_refused", told)
-                .hint(refused.hint.unwrap_or_default())
-                .param("strategy"));
-        }
+    if let Some(refused) = strategy.and_then(|own| state.settings.refuses_strategy(&name, own)) {
+        let told = format!("{}: {}", refused.key, refused.reason);
+        return Err(Problem::new(StatusCode::CONFLICT, "strategy_refused", told)
+            .hint(refused.hint.unwrap_or_default())
+            .param("strategy"));
     }
     let ordered = strategy.map(Strategy::name);
     state.cluster.set_strategy(&name, ordered, deadline).await?;
@@ -132,7 +129,8 @@ async fn budget_set(
 
 /// Gives this node another order of eviction, until it stops.
 ///
-/// Every block stays. The new policy is told of each, the one that would have gone first earliest; what the old one had counted is gone.
+/// Every block stays. The new policy is told of each whose service has no other order, the one that would have gone first earliest;
+/// what the old one had counted is gone.
 #[utoipa::path(put, path = "/v1/policy", tag = "policy",
     request_body = PolicyBody,
     responses(

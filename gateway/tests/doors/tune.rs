@@ -131,8 +131,7 @@ async fn a_services_strategy_is_ordered_and_given_back() {
         let (status, code) = failure(house.admin(Method::PUT, path).json(&body)).await;
         assert_eq!((status, code.as_str()), expected, "{body}");
     };
-    // A node has one order of eviction, and one size of pages.
-    check(path, value!({"strategy": "lru"}), (409, "strategy_refused")).await;
+    // A node has one size of pages.
     check(
         path,
         value!({"strategy": "paged"}),
@@ -152,6 +151,35 @@ async fn a_services_strategy_is_ordered_and_given_back() {
         (404, "unknown_service"),
     )
     .await;
+}
+
+#[tokio::test]
+async fn a_service_is_evicted_in_the_order_of_its_own_strategy() {
+    let mut settings = settings();
+    let service = settings.services.get_mut("default").expect("a service");
+    service.strategy = Some(ultrakv_config::Strategy::Lfu);
+    let house = House::open(settings).await;
+    store(&house, "a").await;
+    // Each policy gives reasons of its own.
+    let gives = async |reason: &str| {
+        let explain = house.admin(Method::GET, "/v1/policy/explain?key=a&kind=block");
+        json(explain).await.1.to_string().contains(reason)
+    };
+    for (strategy, reason) in [
+        (None, "age at the last"),
+        (Some("lru"), "uses of others since"),
+        (Some("adaptive"), "children ever"),
+    ] {
+        put(
+            &house,
+            "/v1/services/default/strategy",
+            &value!({"strategy": strategy}),
+        )
+        .await;
+        let followed = async { while !gives(reason).await {} };
+        let followed = tokio::time::timeout(std::time::Duration::from_secs(30), followed);
+        assert!(followed.await.is_ok(), "{strategy:?}");
+    }
 }
 
 #[tokio::test]

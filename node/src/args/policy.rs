@@ -82,12 +82,12 @@ Examples:
   ultrakv strategy bul quantized           from now on, on every node, over restarts
   ultrakv strategy bul --reset             as each node's settings say again
 
-The order in which blocks give way is each node's own: `ultrakv policy --set`.")]
+A strategy also says which of the service's blocks go first; for all others: `ultrakv policy --set`.")]
 pub(crate) struct StrategyArguments {
     /// The service.
     #[arg(value_name = "SERVICE")]
     pub(crate) service: String,
-    /// adaptive, compressed or quantized, or another that the node's policy allows.
+    /// lru, lfu, adaptive, compressed or quantized; paged where the node has small pages.
     #[arg(value_name = "STRATEGY", conflicts_with = "reset")]
     pub(crate) strategy: Option<String>,
     /// Take back what was ordered.

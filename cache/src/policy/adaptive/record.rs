@@ -104,7 +104,7 @@ impl Life {
         self.turn() == SPREAD
     }
 
-    /// Its own value together with what it may lead to on other shards. Powers from 0.3 to 0.6 do equally well.
+    /// Its own value together with what it may lead to on other shards.
     pub(super) fn weigh(self, value: f32) -> f32 {
         if self.is_spread() {
             value / (f32::from(self.depth()) + 1.0).sqrt()

@@ -100,6 +100,7 @@ fn a_block_is_left_in_its_pieces_while_its_domain_has_no_room_for_two_of_it() {
         let quota = Quota {
             bytes_max: pages * u64::from(PAGE_BYTES),
             tokens_max: None,
+            policy: None,
         };
         walk.event(Event::Quotas {
             quotas: vec![(place, quota)],

@@ -13,6 +13,7 @@ fn quota(pages: u64, tokens_max: Option<u64>) -> Event {
     let quota = Quota {
         bytes_max: pages * u64::from(PAGE_BYTES),
         tokens_max,
+        policy: None,
     };
     Event::Quotas {
         quotas: vec![(OWN, quota)],
@@ -123,4 +124,79 @@ fn entries_count_and_kept_ones_are_refused_when_nothing_of_the_domain_may_go() {
     let own = walk.shard.use_of(&OWN);
     assert_eq!((own.blocks, own.entry_bytes), (0, 2 * 773));
     assert!(walk.holds(100), "nobody else paid");
+}
+
+fn own_order(policy: Option<PolicyKind>) -> Event {
+    let quota = Quota {
+        policy,
+        ..Quota::NONE
+    };
+    Event::Quotas {
+        quotas: vec![(OWN, quota)],
+    }
+}
+
+#[test]
+fn a_domain_loses_blocks_in_an_order_of_its_own_until_that_is_taken_back() {
+    let mut walk = Walk::pages(8);
+    assert_eq!(walk.put(Walk::block(0, 1)), STORED);
+    walk.event(own_order(Some(PolicyKind::LFUDA)));
+    for _ in 0..20 {
+        let lease = walk.get(0, Term::Held).unwrap().lease;
+        walk.release(lease);
+    }
+    let outlasts = |walk: &mut Walk, numbers: std::ops::Range<usize>| {
+        numbers.for_each(|number| assert_eq!(walk.put(Walk::block(number, 1)), STORED));
+        walk.holds(0)
+    };
+    assert!(outlasts(&mut walk, 1..20), "it was used most");
+    walk.event(own_order(None));
+    assert!(!outlasts(&mut walk, 20..40), "it was used longest ago");
+}
+
+#[test]
+fn orders_share_the_room_by_their_working_sets_and_an_idle_one_gives_it_up() {
+    let mut walk = Walk::pages(40);
+    walk.event(own_order(Some(PolicyKind::LFUDA)));
+    let mut numbers = 0..;
+    for (own_of_four, held) in [(4, 40), (1, 10), (3, 30), (0, 0)] {
+        for number in numbers.by_ref().take(1_000) {
+            let is_own = number % 4 < own_of_four;
+            let block = if is_own {
+                Walk::block(number, 1)
+            } else {
+                others(number)
+            };
+            assert_eq!(walk.put(block), STORED);
+        }
+        let blocks = walk.shard.use_of(&OWN).blocks;
+        assert!(
+            blocks.abs_diff(held) <= 2,
+            "{blocks} for {own_of_four} of 4"
+        );
+    }
+}
+
+#[test]
+fn a_new_order_keeps_its_first_blocks_and_reading_them_all_the_time_earns_it_no_more_room() {
+    let mut walk = Walk::pages(100);
+    walk.event(own_order(Some(PolicyKind::LFUDA)));
+    let blocks = (100..380)
+        .map(others)
+        .chain((0..10).map(|number| Walk::block(number, 1)));
+    blocks.for_each(|block| assert_eq!(walk.put(block), STORED));
+    assert!((0..10).all(|number| walk.holds(number)));
+    for number in 1_000..1_600 {
+        for _ in 0..10 {
+            walk.event(Event::Touch { keys: vec![key(0)] });
+        }
+        let block = if number % 5 == 0 {
+            Walk::block(number, 1)
+        } else {
+            others(number)
+        };
+        assert_eq!(walk.put(block), STORED);
+    }
+    let blocks = walk.shard.use_of(&OWN).blocks;
+    assert!(walk.holds(0) && (15..30).contains(&blocks), "{blocks}");
 }

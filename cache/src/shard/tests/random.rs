@@ -214,7 +214,7 @@ impl Player {
             event,
             Event::Abort { .. }
                 | Event::Release { .. }
-                | Event::Dismiss { .. }
+                | Event::KeepRaw { .. }
                 | Event::Touch { .. }
                 | Event::Quotas { .. }
                 | Event::Tick

@@ -1,4 +1,4 @@
-//! Walks of victims that are stored in fewer bytes instead of going.
+//! Walks of blocks that are stored in fewer bytes so that others need not go.
 
 use super::*;
 use crate::codec::Codec;
@@ -100,23 +100,30 @@ fn a_victim_takes_fewer_bytes_and_its_readers_keep_the_former_ones() {
 }
 
 #[test]
-fn a_victim_that_does_not_shrink_goes_unless_it_is_wanted_by_now() {
+fn a_block_that_does_not_shrink_is_tried_once() {
     let mut walk = full(1);
-    let (_, shrinkable) = evict(&mut walk, 2, 0.0);
-    let numbers: Vec<usize> = shrinkable
-        .iter()
-        .map(|block| (1..=16).find(|number| key(*number) == block.key).unwrap())
-        .collect();
-    assert_eq!(numbers.len(), 2);
-    let _reader = walk.get(numbers[0], Term::Held).unwrap();
+    let (gone, shrinkable) = evict(&mut walk, 99, 0.0);
+    assert_eq!((gone, shrinkable.len()), (0, 16));
     for block in &shrinkable {
-        walk.event(Event::Dismiss { key: block.key });
-        assert!(walk.shard.explain(&block.key).is_some(), "it is being read");
         walk.release(block.lent.lease);
-        walk.event(Event::Dismiss { key: block.key });
+        walk.event(Event::KeepRaw { key: block.key });
     }
-    assert!(walk.holds(numbers[0]) && !walk.holds(numbers[1]));
-    assert_eq!(walk.shard.stats().evicted, 1);
+    assert_eq!(evict(&mut walk, 99, 0.0), (1, Vec::new()));
+}
+
+#[test]
+fn blocks_that_are_far_from_going_shrink_too_but_not_those_that_are_read_all_the_time() {
+    let mut walk = full(1);
+    for (number, uses) in [(3, 2), (4, 40)] {
+        for _ in 0..uses {
+            let lease = walk.get(number, Term::Held).unwrap().lease;
+            walk.release(lease);
+        }
+    }
+    // Decoding costs an eighth of what going does, byte for byte.
+    let (gone, shrinkable) = evict(&mut walk, 99, 0.001);
+    let shrinks = |number| shrinkable.iter().any(|block| block.key == key(number));
+    assert_eq!((gone, shrinks(3), shrinks(4)), (0, true, false));
 }
 
 #[test]
@@ -133,7 +140,7 @@ fn victims_go_where_shrinking_is_not_allowed_or_not_worth_it() {
         ticket: TICKET,
         policy,
     });
-    assert!(goes(&mut walk, 1, 0.0), "it would be the next one again");
+    assert!(goes(&mut walk, 1, 0.0), "the policy knows no worth");
 }
 
 #[test]

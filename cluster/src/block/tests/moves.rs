@@ -188,6 +188,7 @@ async fn a_drain_says_what_others_lack_and_ends_when_they_have_it() {
         let nothing = Quota {
             bytes_max: 0,
             tokens_max: None,
+            policy: None,
         };
         rig.members[at].cache.set_quotas(&[(place, nothing)]);
     }

@@ -159,6 +159,7 @@ async fn a_service_that_has_used_up_its_quota_is_told_so_wherever_its_blocks_bel
         let nothing = Quota {
             bytes_max: 0,
             tokens_max: None,
+            policy: None,
         };
         rig.members[at].cache.set_quotas(&[(place, nothing)]);
     }

@@ -145,7 +145,7 @@ struct BlockStandingAnswer {
     /// How it is stored.
     #[schema(example = "raw", required = false)]
     codec: &'static str,
-    /// Whether it is stored in fewer bytes when its turn comes, and goes only if that does not help.
+    /// Whether it may be stored in fewer bytes when room is short.
     #[schema(required = false)]
     shrinks: bool,
 }

@@ -28,7 +28,7 @@ impl<S: Send + Sync> FromRequestParts<S> for ServiceNamed {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StrategyBody {
-    /// `adaptive`, `compressed`, `quantized` or another that the node's order of eviction allows; null for what the settings say.
+    /// `lru`, `lfu`, `adaptive`, `compressed`, `quantized`, or `paged` where the node has small pages; null for what the settings say.
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(example = "quantized")]
     pub(super) strategy: Option<String>,

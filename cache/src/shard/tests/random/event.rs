@@ -76,7 +76,7 @@ impl Player {
                     recast: Box::new(recast),
                 }
             }
-            Step::Dismiss(of) => Event::Dismiss { key: key(of) },
+            Step::KeepRaw(of) => Event::KeepRaw { key: key(of) },
             Step::Commit(_) | Step::Abort(_) | Step::Release(_) => self.ending(ticket, step),
             step => Self::other_event(ticket, step),
         }
@@ -89,6 +89,9 @@ impl Player {
         let quota = Quota {
             bytes_max,
             tokens_max,
+            // Half of the time the shard's.
+            policy: PolicyKind::all()
+                .nth(usize::try_from(pages).unwrap() % (2 * PolicyKind::all().count())),
         };
         self.quota = Some((place, quota));
         Event::Quotas {

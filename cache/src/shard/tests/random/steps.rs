@@ -29,7 +29,7 @@ pub(super) enum Step {
     Commit(usize),
     Abort(usize),
     Release(usize),
-    Dismiss(usize),
+    KeepRaw(usize),
     Recast {
         of: usize,
         is_finer: bool,
@@ -81,7 +81,7 @@ fn block_steps() -> BoxedStrategy<Step> {
         8 => any::<usize>().prop_map(Step::Commit),
         1 => any::<usize>().prop_map(Step::Abort),
         3 => any::<usize>().prop_map(Step::Release),
-        1 => (0..KEYS).prop_map(Step::Dismiss),
+        1 => (0..KEYS).prop_map(Step::KeepRaw),
         3 => (0..KEYS, proptest::bool::weighted(0.1)).prop_map(|(of, is_finer)| Step::Recast { of, is_finer }),
         1 => keys().prop_map(Step::Touch),
         1 => (keys(), pins()).prop_map(|(keys, pin)| Step::Pin(keys, pin)),
