@@ -18,6 +18,7 @@ mod fetch;
 mod gates;
 mod hold;
 mod lacks;
+mod lineage;
 mod message;
 mod meters;
 mod mover;

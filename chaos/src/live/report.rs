@@ -119,7 +119,11 @@ impl Report {
         let blocks = self.rounds.iter().filter_map(|round| round.blocks_ms).max();
         over("blocks, worst", blocks, promise.blocks_worst_ms);
         for round in &self.rounds {
-            if promise.entries_worst_ms.is_some() && round.entries.never > 0 {
+            // A fault may be over sooner than anything was promised: the wait that it began then counts to its end.
+            let is_late = |worst_ms| {
+                round.after.never > 0 || round.held_ms + round.after.longest_ms > worst_ms
+            };
+            if promise.entries_worst_ms.is_some_and(is_late) && round.entries.never > 0 {
                 let never = round.entries.never;
                 failures.push(format!(
                     "round {}: {never} wishes for entries were never fulfilled",
@@ -251,6 +255,7 @@ mod tests {
             round(2, 900, Some(150)),
             round(3, 1_000, Some(1)),
         ]);
+        good.rounds[1].entries.never = 2;
         good.hold(PROMISE);
         assert_eq!(good.failures, [""; 0]);
         assert!(
@@ -260,6 +265,7 @@ mod tests {
         );
         let mut bad = report(vec![round(1, 3_100, Some(201)), round(2, 1_600, None)]);
         bad.rounds[1].entries.never = 2;
+        bad.rounds[1].after.longest_ms = 1_501;
         bad.hold(PROMISE);
         assert_eq!(bad.failures.len(), 5, "{:?}", bad.failures);
         let mut unpromised = bad.clone();

@@ -21,10 +21,11 @@ use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use ultrakv_actors::clock::{Clock, Now};
-use ultrakv_actors::{BlockPage, BlockPut, CacheHandle, ChildSpec, DomainTag, RequestError};
+use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, DomainTag, RequestError};
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed};
 
 use super::lacks::Lacks;
+use super::lineage::Waiting;
 use super::message::{Code, NAMES_MAX};
 use super::meters;
 use super::options::BlockOptions;
@@ -103,8 +104,9 @@ struct Inner {
 /// The round under way, and what begins the next one.
 #[derive(Debug, Default)]
 struct Round {
-    /// The next page; none between rounds.
-    at: Option<(usize, u32)>,
+    /// The shard and its next page, if there is one; none between rounds.
+    at: Option<(usize, Option<u32>)>,
+    waiting: Waiting,
     /// What the layout said at the last beginning.
     seen: Option<u64>,
     again_at: Option<Now>,
@@ -115,7 +117,7 @@ struct Round {
     is_for_drain: bool,
     /// Blocks that this round had to copy, without those that nobody took.
     copied: u64,
-    /// Blocks that nobody took in this round.
+    /// Blocks that nobody took in this round, for want of room or since they were there.
     unwanted: u64,
     /// So there were in the round before this one, for the same drain.
     had_unwanted: bool,
@@ -149,6 +151,8 @@ struct Fates {
     unwanted: BTreeSet<BlockKey>,
     /// Blocks of which some node said anything else.
     others: BTreeSet<BlockKey>,
+    /// Of these, those that a node had already.
+    known: BTreeSet<BlockKey>,
     lacks: Lacks,
 }
 
@@ -265,7 +269,8 @@ impl Inner {
         let is_draining = self.progress.borrow().is_draining;
         round.seen = Some(revision);
         round.again_at = None;
-        round.at = Some((0, 0));
+        round.at = Some((0, Some(0)));
+        round.waiting = Waiting::default();
         round.began_at = now;
         round.is_for_drain = is_draining;
         (round.copied, round.unwanted) = (0, 0);
@@ -311,29 +316,14 @@ impl Inner {
         if wait_ms > 0 {
             return Some(Duration::from_millis(wait_ms));
         }
-        let deadline = self.parts.clock.deadline(STEP);
-        let listed = self
-            .parts
-            .cache
-            .list_blocks(shard, from, PAGE_BLOCKS, deadline);
-        let page = match listed.await {
-            Ok(page) => page,
-            Err(RequestError::Busy | RequestError::Deadline) => {
-                return Some(Duration::from_millis(self.parts.options.move_tick_ms));
-            }
-            // A shard that is being restarted has nothing; its next life is looked at by the next round.
-            Err(RequestError::Stopped) => {
-                self.fail(1);
-                BlockPage {
-                    life: ultrakv_actors::BootId::from_u128(0),
-                    blocks: Vec::new(),
-                    next: None,
-                }
-            }
+        let is_draining = self.progress.borrow().is_draining;
+        let lost = self.round.lock().lost.clone();
+        let view = View { is_draining, lost };
+        let Some((blocks, next)) = self.next_page(shard, from, &view).await else {
+            return Some(Duration::from_millis(self.parts.options.move_tick_ms));
         };
-        let next = page.next;
-        let looked = u64::try_from(page.blocks.len()).unwrap_or(0);
-        let bytes = self.page(page.blocks).await;
+        let looked = u64::try_from(blocks.len()).unwrap_or(0);
+        let bytes = self.page(&blocks, &view).await;
         self.progress
             .send_modify(|progress| progress.done_blocks += looked);
         let progress = *self.progress.borrow();
@@ -348,10 +338,11 @@ impl Inner {
         round.ready_at = self.ready_at(bytes, now);
         // An order came in between: the round begins again.
         round.at.filter(|at| *at == (shard, from))?;
-        round.at = match next {
-            Some(next) => Some((shard, next)),
-            None if shard + 1 < self.parts.cache.shards() => Some((shard + 1, 0)),
-            None => None,
+        round.waiting.done(&blocks);
+        round.at = if next.is_some() || !round.waiting.is_empty() {
+            Some((shard, next))
+        } else {
+            (shard + 1 < self.parts.cache.shards()).then_some((shard + 1, Some(0)))
         };
         if round.at.is_none() {
             self.end(&mut round, now);
@@ -360,6 +351,33 @@ impl Inner {
         Some(Duration::from_millis(
             round.ready_at.0.saturating_sub(now.0),
         ))
+    }
+
+    /// The blocks whose turn it is, and where the shard's list goes on; none while the shard is too busy to tell.
+    async fn next_page(
+        &self,
+        shard: usize,
+        from: Option<u32>,
+        view: &View,
+    ) -> Option<(Vec<Listed>, Option<u32>)> {
+        let Some(from) = from else {
+            return Some((self.round.lock().waiting.first(PAGE_BLOCKS), None));
+        };
+        let (cache, deadline) = (&self.parts.cache, self.parts.clock.deadline(STEP));
+        match cache.list_blocks(shard, from, PAGE_BLOCKS, deadline).await {
+            Ok(page) => {
+                let is_to_copy =
+                    |listed: &Listed| matches!(self.look(listed, view), Verdict::Copy(_));
+                let blocks = self.round.lock().waiting.sift(page.blocks, is_to_copy);
+                Some((blocks, page.next))
+            }
+            Err(RequestError::Busy | RequestError::Deadline) => None,
+            // A shard that is being restarted has nothing; its next life is looked at by the next round.
+            Err(RequestError::Stopped) => {
+                self.fail(1);
+                Some((Vec::new(), None))
+            }
+        }
     }
 
     fn end(&self, round: &mut Round, now: Now) {
@@ -385,15 +403,11 @@ impl Inner {
     }
 
     /// Copies what has to be copied of some blocks; gives the bytes sent.
-    async fn page(&self, blocks: Vec<Listed>) -> u64 {
+    async fn page(&self, blocks: &[Listed], view: &View) -> u64 {
         let mut copies: BTreeMap<(NodeId, DomainTag), Vec<Copy>> = BTreeMap::new();
         let (mut stranded, mut stuck, mut copied) = (0, 0, 0);
-        let view = View {
-            is_draining: self.progress.borrow().is_draining,
-            lost: self.round.lock().lost.clone(),
-        };
-        for listed in by_depth(blocks) {
-            let nodes = match self.look(&listed, &view) {
+        for &listed in blocks {
+            let nodes = match self.look(&listed, view) {
                 Verdict::Fine => continue,
                 Verdict::Stuck => {
                     stuck += 1;
@@ -434,8 +448,10 @@ impl Inner {
         self.progress
             .send_modify(|progress| progress.stranded_blocks += unwanted);
         let mut round = self.round.lock();
-        round.copied += copied - unwanted;
-        round.unwanted += unwanted;
+        // A directory that is full never lists what the other side has: that is believed as a refusal is, the second time.
+        let known = u64::try_from(fates.known.len()).unwrap_or(0);
+        round.copied += copied - unwanted - known;
+        round.unwanted += unwanted + known;
         round.lacks.add(fates.lacks);
         drop(round);
         fates.sent_bytes
@@ -577,7 +593,9 @@ impl Inner {
                     moved += 1;
                     bytes += put.header.payload_bytes;
                 }
-                Code::Known => {}
+                Code::Known => {
+                    fates.known.insert(key);
+                }
                 // Its cache has no place for it and will have none: to ask again and again would only send it again and again.
                 Code::NotAdmitted | Code::TooLarge => {
                     fates.unwanted.insert(key);
@@ -598,28 +616,6 @@ impl Inner {
             progress.left_blocks += failed;
         });
     }
-}
-
-/// Blocks in an order in which parents come before their children: only so does the other side link them.
-fn by_depth(mut blocks: Vec<Listed>) -> Vec<Listed> {
-    let parents: BTreeMap<BlockKey, Option<BlockKey>> = blocks
-        .iter()
-        .map(|listed| (listed.key, listed.parent))
-        .collect();
-    let depth = |listed: &Listed| {
-        let (mut depth, mut at) = (0, listed.parent);
-        // At most as deep as there are blocks, whatever rings invented parents make.
-        while let Some(parent) = at.and_then(|key| parents.get(&key)) {
-            depth += 1;
-            at = *parent;
-            if depth > parents.len() {
-                break;
-            }
-        }
-        depth
-    };
-    blocks.sort_by_cached_key(depth);
-    blocks
 }
 
 /// What the actor is told: one message at a time, by itself.

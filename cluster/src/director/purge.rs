@@ -115,10 +115,10 @@ impl Directed {
         );
         {
             let mut reports = self.purged.lock();
-            reports.insert((ended.sharing.label(), generation), purged);
-            while reports.len() > REPORTS_MAX {
+            while reports.len() >= REPORTS_MAX {
                 reports.pop_first();
             }
+            reports.insert((ended.sharing.label(), generation), purged);
         }
         let view = self.consensus.view();
         let waits = view

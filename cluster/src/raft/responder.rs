@@ -176,14 +176,17 @@ impl Inner {
         tokio::task::spawn_blocking(move || check(&checked, &meta))
             .await
             .map_err(|error| stopped(&error))??;
-        // From here on the machine moves it to its place.
-        aside.0 = None;
+        // It stays whatever happens now: the log may be cut behind it.
+        let path = aside.0.take();
         let snapshot = Snapshot {
             meta: head.meta,
             snapshot: file,
         };
         let done = self.raft.install_full_snapshot(head.vote, snapshot).await;
-        Ok(done.map_err(|error| stopped(&error))?.vote)
+        let done = done.map_err(|error| stopped(&error))?;
+        // The machine has moved it to its place, unless the library had no use for it.
+        drop(Aside(path));
+        Ok(done.vote)
     }
 }
 

@@ -15,8 +15,8 @@ use crate::wire::{Kind, WireError};
 
 /// Bytes of log items in one message at most, but always one item: well below what a frame may have.
 pub(super) const APPEND_BYTES_MAX: usize = 2 << 20;
-/// And at least this many when a slow way makes messages smaller: one whole item.
-pub(super) const APPEND_BYTES_MIN: usize = 128 << 10;
+/// And at least this many when a slow way makes messages smaller: what passes 1.2 Mbit/s within a heartbeat.
+pub(super) const APPEND_BYTES_MIN: usize = 8 << 10;
 /// A piece of a snapshot's file.
 pub(super) const PIECE_BYTES_MAX: usize = 512 << 10;
 

@@ -115,6 +115,36 @@ async fn a_block_waits_for_its_first_target_while_that_is_away() {
 }
 
 #[tokio::test]
+async fn chains_stay_whole_from_drain_to_drain_though_children_are_listed_before_their_parents() {
+    let rig = Rig::start(options()).await;
+    rig.map.retarget(&[A]);
+    let chains: Vec<_> = (0..16).map(|seed| chain(seed, 40)).collect();
+    // From the end, which numbers them so; then from the root, which links them.
+    for depth in (0..40_usize).rev().chain(0..40) {
+        for chain in &chains {
+            let parent = depth.checked_sub(1).map(|before| chain[before].key);
+            let mut put = block(&chain[depth], parent);
+            put.depth = u32::try_from(depth).unwrap();
+            let (domain, deadline) = (rig.domain(A, 1), rig.deadline(A));
+            rig.members[A]
+                .cache
+                .put(&domain, put, deadline)
+                .await
+                .unwrap();
+        }
+    }
+    let blocks = chains.concat();
+    for (from, to) in [(A, B), (B, C)] {
+        rig.map.retarget(&[to]);
+        rig.map.set(from, Standing::Draining);
+        rig.members[from].mover.drain(true);
+        until_drained(&rig, from).await;
+        assert_eq!(rig.held(to, &blocks).await, blocks.len());
+        rig.net.cut.lock().insert(node(from));
+    }
+}
+
+#[tokio::test]
 async fn a_drained_node_can_go_and_every_block_is_elsewhere_though_the_mover_died_on_the_way() {
     let rig = Rig::start(BlockOptions {
         frame_blocks_max: 8,

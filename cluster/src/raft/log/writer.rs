@@ -170,7 +170,8 @@ impl Leftovers {
                 Ok(job) => return Some(job),
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) => {
-                    if let Err(error) = self.remove_some(disk) {
+                    // Flushed, since the disk may move what stays, and use its former place again.
+                    if let Err(error) = self.remove_some(disk).and_then(|()| disk.flush()) {
                         // The next write fails as well, and somebody waits for that.
                         tracing::warn!(%error, "purged items are left until the next start");
                         self.0.clear();
