@@ -101,7 +101,11 @@ impl Player {
             (_, Effect::Discard { .. } | Effect::ArenaClosed { .. }) => self.observe_memory(effect),
             (_, Effect::Resized { fit, .. }) => self.observe_fit(*fit, before),
             (_, Effect::Adopted { blocks, .. }) => {
-                assert_eq!(*blocks, u64::from(told_blocks(&self.shard)));
+                let apart = self.shard.quotas.apart();
+                let apart: u64 = apart
+                    .map(|account| self.shard.use_of(&account.place).blocks)
+                    .sum();
+                assert_eq!(*blocks + apart, u64::from(told_blocks(&self.shard)));
             }
             _ => {}
         }
