@@ -19,8 +19,9 @@ use crate::rng::Rng;
 const NOTICED_WITHIN: Duration = Duration::from_secs(90);
 /// A node that stands still answers nothing within this.
 const SILENT_FOR: Duration = Duration::from_millis(300);
-/// New blocks whose records take many more pages than a log can have left on a full disk.
-const NEWS_BLOCKS: u32 = 1_000;
+/// New blocks whose records take more pages than a log can have left on a full disk: one that was opened again first writes over
+/// megabytes that it had before.
+const NEWS_BLOCKS_MAX: u32 = 200_000;
 /// What `ultrakv start` ends with when it failed.
 const FAILED: i32 = 1;
 
@@ -290,10 +291,11 @@ impl Aim {
         let process = stage.cluster.process_mut(self.victim)?;
         // Only news makes the log grow, and the load has none after its first moment.
         let life = process.pid().unwrap_or(0);
-        for number in 0..NEWS_BLOCKS {
+        let ended = (0..NEWS_BLOCKS_MAX).find_map(|number| {
             traffic.block_put(&format!("news-{life}-{number}"), b"news");
-        }
-        let ended = process.wait_gone();
+            process.ended().transpose()
+        });
+        let ended = ended.unwrap_or_else(|| process.wait_gone());
         let why = told_of_a_full_disk(&process.log());
         watcher.end();
         stage.disk(self.victim)?.heal()?;
@@ -381,6 +383,10 @@ fn churn(stage: &mut Stage, watcher: &mut dyn Watcher) -> Result<String> {
             owned.context("it owns none")
         })?;
     watcher.hold()?;
+    // Its blocks follow its slots, and no drain begins before the job that brings them is over.
+    for job in stage.cluster.jobs(at)?.iter().filter(|job| !job.is_over()) {
+        stage.cluster.wait_job(at, &job.id)?;
+    }
     let drained = stage.cluster.drain(at, true);
     if drained.is_ok() {
         stage.cluster.process_mut(at)?.terminate()?;
