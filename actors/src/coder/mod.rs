@@ -67,7 +67,7 @@ struct Inner {
     idle: Mutex<Vec<Worker>>,
     room: Arc<Semaphore>,
     hints: Mutex<Hints>,
-    /// Terms that blocks may be encoded under later; their leeway is one more than the place here.
+    /// Terms that blocks may be encoded under later; their leeway is one more than the place here. The first lose nothing.
     terms: Mutex<Vec<Encoding>>,
     pace: Pace,
     meters: Meters,
@@ -111,7 +111,7 @@ impl Coder {
                 idle: Mutex::default(),
                 room: Arc::new(Semaphore::new(room)),
                 hints: Mutex::default(),
-                terms: Mutex::default(),
+                terms: Mutex::new(vec![Encoding::Late(None).pressed()]),
                 pace: Pace::default(),
                 meters: Meters::new(),
             }),
@@ -141,8 +141,8 @@ impl Coder {
         (put.header.codec != Codec::Raw).then_some(put)
     }
 
-    /// Under which terms blocks of an encoding may be made smaller later. There is room for so many terms; blocks of further ones stay
-    /// as they are.
+    /// Under which terms blocks of an encoding may be made smaller later. There is room for so many terms; blocks of further ones are
+    /// made smaller without loss, which every contract accepts.
     pub(crate) fn leeway(&self, encoding: Encoding) -> Leeway {
         let pressed = encoding.pressed();
         if pressed == Encoding::Raw {
@@ -153,9 +153,14 @@ impl Coder {
             Some(place) => place,
             None if terms.len() < usize::from(Leeway::TERMS_MAX) => {
                 terms.push(pressed);
+                if terms.len() == usize::from(Leeway::TERMS_MAX) {
+                    tracing::warn!(
+                        "under further contracts, blocks shrink only without loss until this node starts again"
+                    );
+                }
                 terms.len() - 1
             }
-            None => return Leeway::NONE,
+            None => 0,
         };
         u8::try_from(place + 1).map_or(Leeway::NONE, Leeway::numbered)
     }

@@ -320,3 +320,15 @@ async fn numbers_are_counted_until_their_reader_is_done() {
     drop(found);
     assert_eq!(coder.inner.room.available_permits(), before);
 }
+
+#[tokio::test]
+async fn blocks_of_more_contracts_than_there_are_terms_shrink_without_loss() {
+    let coder = coder();
+    let address = chain(&plain_domain(), 1)[0];
+    for number in 1..=Leeway::TERMS_MAX + 1 {
+        let leeway = coder.leeway(lossy(500_000 + u32::from(number), Codec::Int8));
+        let small = coder.shrink(leeway, block(&address, None, 1)).await;
+        let is_exact = small.expect("it is smaller").header.is_exact();
+        assert_eq!(is_exact, number >= Leeway::TERMS_MAX, "{number}");
+    }
+}

@@ -94,6 +94,8 @@ impl Inner {
         });
         let wants: Vec<Want> = wants.collect();
         let fetched = self.fetcher.fetch(&domain, &wants, deadline).await;
+        // The domain is that of the arena's last caller, who may accept a greater loss than these blocks' keys stand for.
+        let domain = domain.for_bytes(domain.encoding());
         let mut landings = Vec::with_capacity(blocks.len());
         for (wanted, block) in blocks.iter().zip(fetched) {
             let Some(block) = block else {

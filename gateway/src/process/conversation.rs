@@ -50,7 +50,7 @@ impl Processor {
             return self.open(caller, request, deadline).await;
         };
         let salt = request.cache_salt.as_deref();
-        let domain = inner.store.domain(&caller.service, salt)?;
+        let domain = inner.store.lasting_domain(&caller.service, salt)?;
         let conversation = Conversation::resume(inner, domain, session, text, deadline).await?;
         request.prompt = Prompt::Text(conversation.said.clone());
         let mut stream = self.open(caller, request, deadline).await?;

@@ -59,6 +59,12 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// [`ProcessError::UnknownService`].
     fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError>;
 
+    /// Their domain for what must be found whichever contract the service accepts, now or later.
+    ///
+    /// # Errors
+    /// [`ProcessError::UnknownService`].
+    fn lasting_domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError>;
+
     /// A request has come and will soon ask for this chain, in this conversation if its client names one. A word for whoever
     /// fetches ahead; nothing waits for it.
     fn arriving(&self, _domain: Domain, _coming: Coming) {}

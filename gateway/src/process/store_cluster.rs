@@ -26,6 +26,12 @@ impl Store for ClusterHandle {
         })
     }
 
+    fn lasting_domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError> {
+        Self::domain(self, service, salt).map_err(|unknown| ProcessError::UnknownService {
+            service: unknown.service,
+        })
+    }
+
     fn arriving(&self, domain: Domain, coming: Coming) {
         let Coming {
             chain,

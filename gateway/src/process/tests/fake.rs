@@ -287,6 +287,10 @@ impl FakeStore {
 }
 
 impl Store for FakeStore {
+    fn lasting_domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError> {
+        self.domain(service, salt)
+    }
+
     fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError> {
         let group = match service {
             "a" | "b" => service,
