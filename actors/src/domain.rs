@@ -38,6 +38,8 @@ pub struct Domain {
     pub arena: ArenaId,
     /// What other nodes call that arena's domain and generation.
     pub tag: DomainTag,
+    /// Blocks read ahead for the caller, at most; none for what the node says.
+    pub read_ahead_blocks_max: Option<u32>,
     /// Set together with `effective` only: a loss and the keys that stand for it are never apart.
     encoding: Encoding,
 }
@@ -50,6 +52,7 @@ impl Domain {
             effective,
             arena,
             tag,
+            read_ahead_blocks_max: None,
             encoding: Encoding::Raw,
         }
     }

@@ -127,6 +127,8 @@ pub struct Prefetcher {
     flights: BTreeMap<Ticket, Flight>,
     next_ticket: u64,
     reach: u32,
+    /// How far the reach may grow: the most that any asker has allowed.
+    reach_max: u32,
     chance: Chance,
 }
 
@@ -145,6 +147,7 @@ impl Prefetcher {
             flights: BTreeMap::new(),
             next_ticket: 0,
             reach: REACH_FIRST.min(config.read_ahead_blocks_max),
+            reach_max: config.read_ahead_blocks_max,
             chance: Chance::new(config.seed),
             config,
         }
@@ -361,7 +364,13 @@ impl Prefetcher {
         if let Some(last) = last
             && self.config.read_ahead_blocks_max > 0
         {
-            let ahead = self.edges.ahead(demand.arena, last.key, self.reach);
+            let most = demand
+                .read_ahead_blocks_max
+                .unwrap_or(self.config.read_ahead_blocks_max);
+            self.reach_max = self.reach_max.max(most);
+            let ahead = self
+                .edges
+                .ahead(demand.arena, last.key, self.reach.min(most));
             let question = Question {
                 source: Source::ReadAhead,
                 arena: demand.arena,
@@ -448,11 +457,9 @@ impl Prefetcher {
         self.throttles.of_mut(source).judge(is_used, now);
         if source == Source::ReadAhead {
             self.reach = if is_used {
-                (self.reach + 1).min(self.config.read_ahead_blocks_max)
+                (self.reach + 1).min(self.reach_max)
             } else {
-                (self.reach / 2)
-                    .max(1)
-                    .min(self.config.read_ahead_blocks_max)
+                (self.reach / 2).max(1).min(self.reach_max)
             };
         }
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
-    ActorInfo, BlockPut, BootId, Coder, Domain, Encoding, LeasedBlock, Node, PolicyReport,
-    PrefetchHandle, PutError, RequestError, ShardReport, Stored,
+    ActorInfo, BlockPut, BootId, Coder, Domain, LeasedBlock, Node, PolicyReport, PrefetchHandle,
+    PutError, RequestError, ShardReport, Stored,
 };
 use ultrakv_cache::{BlockAddress, BlockKey, Paging, Standing};
 
@@ -112,8 +112,8 @@ impl ClusterHandle {
     /// # Errors
     /// When the cluster knows no such service.
     pub fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, UnknownService> {
-        let domain = self.inner.directed.domains.load().domain(service, salt)?;
-        Ok(domain.for_bytes(self.encoding(service)))
+        let (domain, encoding) = self.tuned_domain(service, salt)?;
+        Ok(domain.for_bytes(encoding))
     }
 
     /// The domain of a service's caller for keys and values, and for what is computed from them: under the contract that the
@@ -126,8 +126,8 @@ impl ClusterHandle {
         service: &str,
         salt: Option<&str>,
     ) -> Result<Domain, UnknownService> {
-        let domain = self.inner.directed.domains.load().domain(service, salt)?;
-        Ok(domain.for_numbers(self.encoding(service)))
+        let (domain, encoding) = self.tuned_domain(service, salt)?;
+        Ok(domain.for_numbers(encoding))
     }
 
     /// A secret key that every node of the cluster derives alike for `purpose`, a text that nothing else uses: to sign what
@@ -153,16 +153,6 @@ impl ClusterHandle {
             arena,
             ultrakv_actors::DomainTag(secret.tag(0)),
         ))
-    }
-
-    /// How blocks of a service are stored.
-    #[must_use]
-    pub fn encoding(&self, service: &str) -> Encoding {
-        let encodings = self.inner.plan.encodings.get(service);
-        let view = self.inner.directed.consensus.view();
-        encodings.map_or_else(Encoding::default, |encodings| {
-            encodings.under(view.services().strategy(service))
-        })
     }
 
     /// How many leading blocks of a chain are cached, wherever that is.

@@ -67,7 +67,7 @@ pub use operate::{
     JobKind, JobReport, JoinReport, LayoutReport, NodeLayout, OperateError, SteppedAside,
 };
 pub use pins::{PinError, PinReport};
-pub use plan::{ClusterPlan, MemberPlan, ServiceEncodings};
+pub use plan::{ClusterPlan, MemberPlan};
 pub use purge::{PurgeError, PurgeReport};
 pub use quota::ServiceUse;
 pub use rate::{Allowance, ClientKey, crowd};

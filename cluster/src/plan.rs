@@ -7,9 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ultrakv_actors::Encoding;
 use ultrakv_cache::{PolicyKind, Quota};
-use ultrakv_config::{ClusterSettings, Strategy};
+use ultrakv_config::{ClusterSettings, ServiceStorage};
 
 use crate::block::{BlockOptions, BlockReports};
 use crate::director::Origin;
@@ -26,7 +25,7 @@ pub struct ClusterPlan {
     /// Every service, and its share group when it has one.
     pub services: BTreeMap<String, Option<String>>,
     /// How each service's blocks are stored; as they come where nothing is said.
-    pub encodings: BTreeMap<String, ServiceEncodings>,
+    pub storages: BTreeMap<String, ServiceStorage>,
     /// What each service may use in the whole cluster, where the cluster itself has no word on it.
     pub quotas: BTreeMap<String, Quota>,
     /// The cluster that it is a member of; none for a cluster of its own that ends with the process.
@@ -34,23 +33,6 @@ pub struct ClusterPlan {
     /// What the shards tell of their blocks: the same that the node was started with as its watcher. None on a node whose
     /// blocks nobody else ever asks for.
     pub reports: Option<Arc<BlockReports>>,
-}
-
-/// How the blocks of one service are stored.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServiceEncodings {
-    /// As the settings say.
-    pub settled: Encoding,
-    /// As they would be under a strategy that is ordered for it while the cluster runs, by the strategy's documented name.
-    pub ordered: BTreeMap<String, Encoding>,
-}
-
-impl ServiceEncodings {
-    /// How they are stored now, with what was ordered. A strategy that this node does not know changes nothing.
-    pub(crate) fn under(&self, ordered: Option<&str>) -> Encoding {
-        let encoding = ordered.and_then(|strategy| self.ordered.get(strategy));
-        encoding.copied().unwrap_or(self.settled)
-    }
 }
 
 /// What a member of a cluster is told.
@@ -75,7 +57,7 @@ impl ClusterPlan {
     /// The plan that the settings ask for.
     #[must_use]
     pub fn from_settings(settings: &ultrakv_config::Settings, version: &str) -> Self {
-        let services = settings.services.iter();
+        let (services, names) = (settings.services.iter(), settings.services.keys());
         let data = settings.node.data.clone();
         Self {
             node_name: settings.node.name.clone(),
@@ -83,31 +65,15 @@ impl ClusterPlan {
             services: services
                 .map(|(name, service)| (name.clone(), service.share_group.clone()))
                 .collect(),
-            encodings: encodings(settings),
+            storages: names
+                .map(|name| (name.clone(), settings.storage(name)))
+                .collect(),
             quotas: quotas(settings),
             // Settings with certificates and without a data folder do not load.
             member: data.and_then(|data| member(&settings.cluster, data)),
             reports: None,
         }
     }
-}
-
-fn encodings(settings: &ultrakv_config::Settings) -> BTreeMap<String, ServiceEncodings> {
-    let of = |name: &String| ServiceEncodings {
-        settled: Encoding::from_settings(&settings.block_encoding(name)),
-        ordered: Strategy::ALL
-            .into_iter()
-            .map(|strategy| {
-                let encoding = settings.block_encoding_under(name, strategy);
-                (
-                    strategy.name().to_owned(),
-                    Encoding::from_settings(&encoding),
-                )
-            })
-            .collect(),
-    };
-    let services = settings.services.keys();
-    services.map(|name| (name.clone(), of(name))).collect()
 }
 
 fn quotas(settings: &ultrakv_config::Settings) -> BTreeMap<String, Quota> {

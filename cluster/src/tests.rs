@@ -50,7 +50,7 @@ impl Rig {
             services: services
                 .map(|(name, group)| (name.to_owned(), group))
                 .into(),
-            encodings: BTreeMap::new(),
+            storages: BTreeMap::new(),
             quotas,
             member: None,
             reports: None,
@@ -425,7 +425,7 @@ async fn a_second_cluster_on_one_node_is_refused() {
         node_name: "two".to_owned(),
         version: String::new(),
         services: BTreeMap::new(),
-        encodings: BTreeMap::new(),
+        storages: BTreeMap::new(),
         quotas: [].into(),
         member: None,
         reports: None,

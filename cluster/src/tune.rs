@@ -1,18 +1,47 @@
 //! What operators change of a cache that is in use: how a service's blocks are stored, on every node; and this node's limits and
 //! order of eviction.
 //!
-//! The first is the cluster's word and outlives every process, the others are this process's own. It must never know which
-//! strategies there are.
+//! The first is the cluster's word and outlives every process, the others are this process's own. It must never know what
+//! a strategy does.
 
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BudgetError, RequestError};
+use ultrakv_actors::{BudgetError, Domain, Encoding, RequestError};
 use ultrakv_cache::{Budget, PolicyKind};
+use ultrakv_config::{ServiceStorage, Strategy, StrategyOptions};
 
 use crate::ClusterHandle;
+use crate::domains::UnknownService;
 use crate::metadata::Command;
 use crate::operate::OperateError;
 
 impl ClusterHandle {
+    /// What holds for a service's blocks now; none for one that this node's settings lack. An order of a strategy that this node does
+    /// not know changes nothing.
+    #[must_use]
+    pub fn storage(&self, service: &str) -> Option<ServiceStorage> {
+        let settled = *self.inner.plan.storages.get(service)?;
+        let view = self.inner.directed.consensus.view();
+        let services = view.services();
+        Some(match services.strategy(service).and_then(Strategy::named) {
+            None => settled,
+            ordered => settled.under(ordered, services.options(service)),
+        })
+    }
+
+    /// The domain of a service's caller, and how its blocks are to be stored.
+    pub(crate) fn tuned_domain(
+        &self,
+        service: &str,
+        salt: Option<&str>,
+    ) -> Result<(Domain, Encoding), UnknownService> {
+        let mut domain = self.inner.directed.domains.load().domain(service, salt)?;
+        let Some(storage) = self.storage(service) else {
+            return Ok((domain, Encoding::Raw));
+        };
+        domain.read_ahead_blocks_max = Some(storage.prefetch_blocks());
+        Ok((domain, Encoding::from_settings(&storage.encoding())))
+    }
+
     /// The strategy that was ordered for a service while the cluster runs; none where each node's settings say.
     #[must_use]
     pub fn strategy(&self, service: &str) -> Option<String> {
@@ -29,12 +58,13 @@ impl ClusterHandle {
     pub async fn set_strategy(
         &self,
         service: &str,
-        strategy: Option<&str>,
+        order: Option<(Strategy, StrategyOptions)>,
         deadline: Deadline,
     ) -> Result<(), OperateError> {
         let command = Command::StrategySet {
             service: service.to_owned(),
-            strategy: strategy.map(str::to_owned),
+            strategy: order.map(|(strategy, _)| strategy.name().to_owned()),
+            options: order.map(|(_, options)| options).unwrap_or_default(),
         };
         self.agree(command, deadline).await
     }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::problem::{Origin, Problem, Warning};
-use crate::settings::{DEFAULT_SERVICE, DoorSettings, Settings, Strategy};
+use crate::settings::{DEFAULT_SERVICE, DoorSettings, Settings, Strategy, StrategyOptions};
 use crate::settle::{Loaded, ShapeHints};
 
 /// Every contradiction. `policies` are the names that a policy may have.
@@ -27,10 +27,18 @@ pub(crate) fn check(loaded: &Loaded, policies: &[&'static str]) -> Vec<Problem> 
 }
 
 /// Why a service cannot have a strategy of its own beside settings that are in force; none where it can.
-pub(crate) fn strategy(settings: &Settings, service: &str, strategy: Strategy) -> Option<Problem> {
+pub(crate) fn strategy(
+    settings: &Settings,
+    service: &str,
+    strategy: Strategy,
+    options: StrategyOptions,
+) -> Option<Problem> {
     let mut settings = settings.clone();
-    let services = settings.services.entry(service.to_owned());
-    services.or_default().strategy = Some(strategy);
+    // What holds for others is not in question, and may have been ordered otherwise.
+    settings.services.retain(|name, _| name == service);
+    let own = settings.services.entry(service.to_owned()).or_default();
+    own.strategy = Some(strategy);
+    own.options = own.options.under(own.strategy, options);
     let loaded = Loaded {
         settings,
         warnings: Vec::new(),
@@ -40,6 +48,7 @@ pub(crate) fn strategy(settings: &Settings, service: &str, strategy: Strategy) -
     let mut problems = Vec::new();
     policy::check_services(&loaded, &mut problems);
     encoding::check(&loaded, &mut problems);
+    encoding::check_order(&loaded, service, options, &mut problems);
     problems.into_iter().next()
 }
 

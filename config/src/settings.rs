@@ -15,12 +15,15 @@ use crate::value::Rate;
 mod cluster;
 mod doors;
 mod encoding;
+mod options;
 mod outbound;
 mod service;
 
 pub use cluster::ClusterSettings;
 pub use doors::{AuditSettings, AuthSettings, DoorSettings, TlsSettings};
-pub use encoding::{BlockEncoding, ERROR_PPM_DEFAULT, EncodingSettings, Rung};
+pub use encoding::{BlockEncoding, ERROR_PPM_DEFAULT, EncodingSettings, Rung, ServiceStorage};
+pub use options::StrategyOptions;
+pub(crate) use options::{millionths, share};
 pub use outbound::{OutboundSettings, TargetSettings};
 pub use service::{ServiceDoorSettings, ServiceSettings};
 
@@ -182,8 +185,13 @@ impl Settings {
     /// Why a service cannot have this strategy of its own; none where it can. For what is ordered while a node runs: settings that were
     /// loaded were checked.
     #[must_use]
-    pub fn refuses_strategy(&self, service: &str, strategy: Strategy) -> Option<Problem> {
-        crate::check::strategy(self, service, strategy)
+    pub fn refuses_strategy(
+        &self,
+        service: &str,
+        strategy: Strategy,
+        options: StrategyOptions,
+    ) -> Option<Problem> {
+        crate::check::strategy(self, service, strategy, options)
     }
 }
 

@@ -361,6 +361,7 @@ impl<'a> Node<'a> {
             blocks,
             found,
             is_whole: true,
+            read_ahead_blocks_max: None,
         }));
         if left > 0 {
             self.tell(PrefetchEvent::Computed {

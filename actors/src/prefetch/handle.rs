@@ -179,6 +179,7 @@ impl PrefetchHandle {
             blocks,
             found,
             is_whole,
+            read_ahead_blocks_max: domain.read_ahead_blocks_max,
         };
         self.tell(Some(*domain), PrefetchEvent::Demanded(demand))
     }

@@ -89,6 +89,8 @@ pub struct Demand {
     pub found: Vec<Held>,
     /// Whether these are all that will be asked for. Otherwise this may be a piece of a chain that is read on.
     pub is_whole: bool,
+    /// Blocks read ahead for this asker, at most, in place of the prefetcher's own limit. One that reads none ahead does not for anybody.
+    pub read_ahead_blocks_max: Option<u32>,
 }
 
 /// Everything that can happen to a prefetcher.

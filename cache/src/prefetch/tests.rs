@@ -126,6 +126,7 @@ impl Rig {
             blocks,
             found,
             is_whole,
+            read_ahead_blocks_max: None,
         }));
     }
 

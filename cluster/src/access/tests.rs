@@ -36,7 +36,7 @@ async fn a_node_alone_keeps_tokens_and_quotas() {
         node_name: "one".to_owned(),
         version: "1.2.3".to_owned(),
         services: [("a".to_owned(), None)].into(),
-        encodings: [].into(),
+        storages: [].into(),
         quotas: [].into(),
         member: None,
         reports: None,

@@ -13,6 +13,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::BootId;
+use ultrakv_config::StrategyOptions;
 
 use super::ClusterId;
 use super::access::{PinKey, QuotaRecord, TokenDigest};
@@ -131,6 +132,9 @@ pub enum Command {
         service: String,
         /// The strategy by its documented name; none for what the settings say.
         strategy: Option<String>,
+        /// What is said beside it; without a strategy it does not count. Left out where empty, as by builds that knew none.
+        #[serde(default, skip_serializing_if = "StrategyOptions::is_empty")]
+        options: StrategyOptions,
     },
 }
 

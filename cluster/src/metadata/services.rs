@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::DomainTag;
 use ultrakv_cache::{DomainSecret, EffectiveDomain};
+use ultrakv_config::StrategyOptions;
 
 use super::command::{PurgeConfirm, ServiceSet};
 use super::is_name;
@@ -136,6 +137,9 @@ pub struct Services {
     /// such snapshots, and writes them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     strategies: BTreeMap<String, String>,
+    /// What was ordered beside them, where anything was. Never without a strategy: fields are told apart by their places.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    options: BTreeMap<String, StrategyOptions>,
 }
 
 impl Services {
@@ -150,6 +154,12 @@ impl Services {
     #[must_use]
     pub fn strategy(&self, service: &str) -> Option<&str> {
         self.strategies.get(service).map(String::as_str)
+    }
+
+    /// What was ordered beside a service's strategy.
+    #[must_use]
+    pub fn options(&self, service: &str) -> StrategyOptions {
+        self.options.get(service).copied().unwrap_or_default()
     }
 
     /// The keyring of a sharing.
@@ -177,6 +187,10 @@ impl Services {
                 .strategies
                 .iter()
                 .all(|(service, strategy)| is_name(strategy) && self.services.contains_key(service))
+            && self
+                .options
+                .keys()
+                .all(|service| self.strategies.contains_key(service))
     }
 
     fn is_used(&self, sharing: &Sharing) -> bool {
@@ -218,11 +232,17 @@ impl Services {
             return Outcome::Applied(Done::Already);
         };
         self.strategies.remove(service);
+        self.options.remove(service);
         self.forget_unused(Some(former));
         Outcome::Applied(Done::Set)
     }
 
-    pub(super) fn set_strategy(&mut self, service: &str, strategy: Option<&str>) -> Outcome {
+    pub(super) fn set_strategy(
+        &mut self,
+        service: &str,
+        strategy: Option<&str>,
+        options: StrategyOptions,
+    ) -> Outcome {
         if !self.services.contains_key(service) {
             return Outcome::Refused(Refusal::UnknownService);
         }
@@ -231,9 +251,14 @@ impl Services {
                 field: FieldName::Name,
             });
         }
-        if self.strategy(service) == strategy {
+        let options = (strategy.is_some() && !options.is_empty()).then_some(options);
+        if self.strategy(service) == strategy && self.options.get(service) == options.as_ref() {
             return Outcome::Applied(Done::Already);
         }
+        match options {
+            Some(options) => self.options.insert(service.to_owned(), options),
+            None => self.options.remove(service),
+        };
         match strategy {
             Some(strategy) => self
                 .strategies

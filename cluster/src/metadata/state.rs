@@ -244,9 +244,15 @@ impl State {
                 Arc::make_mut(&mut core.access).forget_service(service);
                 Arc::make_mut(&mut core.services).remove(service)
             }),
-            Command::StrategySet { service, strategy } => {
-                Arc::make_mut(&mut core.services).set_strategy(service, strategy.as_deref())
-            }
+            Command::StrategySet {
+                service,
+                strategy,
+                options,
+            } => Arc::make_mut(&mut core.services).set_strategy(
+                service,
+                strategy.as_deref(),
+                *options,
+            ),
             Command::Purge {
                 sharing,
                 generation,

@@ -459,6 +459,7 @@ fn a_newer_command_waits_for_the_version_that_it_came_with() {
     let order = Command::StrategySet {
         service: "a".to_owned(),
         strategy: Some("lru".to_owned()),
+        options: ultrakv_config::StrategyOptions::default(),
     };
     assert_eq!(rig.refused(&order), "cluster_version_not_reached");
     rig.done(&Command::VersionRaise { from: 1, to: 2 });
@@ -500,6 +501,36 @@ fn services_without_an_ordered_strategy_are_written_as_by_builds_that_knew_none(
     assert_eq!(bytes[0], 0x92, "an array of two");
     let again: Services = rmp_serde::from_slice(&bytes).unwrap();
     assert_eq!(again, services);
+}
+
+#[test]
+fn options_come_and_go_with_their_strategy_in_the_log_and_in_snapshots() {
+    let mut rig = Rig::of(1);
+    rig.done(&Command::VersionRaise { from: 1, to: 2 });
+    for (strategy, bits, kept) in [
+        (Some("lru"), Some(8), Some(8)),
+        (Some("lru"), None, None),
+        (Some("lru"), Some(4), Some(4)),
+        (None, Some(4), None),
+    ] {
+        let order = Command::StrategySet {
+            service: "a".to_owned(),
+            strategy: strategy.map(str::to_owned),
+            options: ultrakv_config::StrategyOptions {
+                bits,
+                ..Default::default()
+            },
+        };
+        let mut builder = EntryBuilder::new();
+        assert!(builder.push(&order));
+        rig.done(&Entry::decode(&builder.finish().0).unwrap().0[0]);
+        let bytes = rmp_serde::to_vec(rig.state.view().services()).unwrap();
+        let read: Services = rmp_serde::from_slice(&bytes).unwrap();
+        assert_eq!(
+            (read.strategy("a"), read.options("a").bits),
+            (strategy, kept)
+        );
+    }
 }
 
 #[test]

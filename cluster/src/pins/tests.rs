@@ -33,7 +33,7 @@ impl Rig {
             node_name: "one".to_owned(),
             version: "1.2.3".to_owned(),
             services: [("a".to_owned(), None)].into(),
-            encodings: [].into(),
+            storages: [].into(),
             quotas: [].into(),
             member: None,
             reports: None,

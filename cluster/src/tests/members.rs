@@ -94,7 +94,7 @@ impl Members {
             node_name: format!("node-{number}"),
             version: "1.2.3".to_owned(),
             services: [("a".to_owned(), None)].into(),
-            encodings: [].into(),
+            storages: [].into(),
             quotas: [].into(),
             member: Some(plan(
                 &self.folder.path().join(number.to_string()),

@@ -3,152 +3,197 @@
 
 use super::problem;
 use crate::problem::{Origin, Problem, Warning};
-use crate::settings::{EncodingSettings, KvDtype, Rung, Settings, Strategy};
+use crate::settings::{KvDtype, Rung, ServiceStorage, Settings, Strategy, StrategyOptions, share};
 use crate::settle::Loaded;
 
 const CONTRADICTION: &str = "config.contradiction";
+const NODE: &str = "cache";
+const BITS: &str = "quantization_bits";
+const RATIO: &str = "compression_ratio";
+
+/// What one section of the settings says: the node's, or a service's.
+struct Section<'s> {
+    path: String,
+    strategy: Option<Strategy>,
+    said: StrategyOptions,
+    /// The services for which its bits and its ratio count.
+    services: Vec<(&'s str, ServiceStorage)>,
+}
+
+/// A word of a section that cannot be had, why not, and what to do.
+type Contradiction = (&'static str, String, String);
+
+fn sections(settings: &Settings) -> Vec<Section<'_>> {
+    let mut node = Section {
+        path: NODE.to_owned(),
+        strategy: Some(settings.cache.strategy),
+        said: settings.node_storage().options,
+        services: Vec::new(),
+    };
+    let mut sections = Vec::new();
+    for (name, service) in &settings.services {
+        let mut own = Section {
+            path: format!("services.{name}"),
+            strategy: service.strategy,
+            said: service.options,
+            services: Vec::new(),
+        };
+        let counts = if own.said.names_rung() {
+            &mut own
+        } else {
+            &mut node
+        };
+        counts.services.push((name, settings.storage(name)));
+        sections.push(own);
+    }
+    sections.insert(0, node);
+    sections
+}
 
 /// Every contradiction.
 pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
-    let settings = &loaded.settings;
-    let asked = &settings.cache.encoding;
-    let mut refuse = |key: &str, reason: String, hint: &str| {
-        problems.push(problem(loaded, key, CONTRADICTION, reason, hint));
-    };
-    if settings.cache.strategy == Strategy::Compressed && asked.compress == Some(false) {
-        let reason = "is false, and the strategy `compressed` is nothing else".to_owned();
-        let hint = "drop one of the two; `adaptive` is the same order of eviction over raw blocks";
-        refuse("cache.compress", reason, hint);
-    }
-    if settings.cache.strategy == Strategy::Quantized && asked.quantize == Some(false) {
-        let reason = "is false, and the strategy `quantized` is nothing else".to_owned();
-        let hint = "drop one of the two; `compressed` stores blocks smaller without loss";
-        refuse("cache.quantize", reason, hint);
-    }
-    if let Some(bits) = asked
-        .bits
-        .filter(|bits| EncodingSettings::rung_of_bits(*bits).is_none())
-    {
-        let reason = format!("{bits} bits a number are not a rung of the ladder");
-        refuse("cache.quantization_bits", reason, "write 8 or 4");
-        return;
-    }
-    if !bound_services(settings).is_empty() {
-        check_lossy(loaded, problems);
-    } else if any_service(settings, Settings::is_encoded) {
-        check_exact(loaded, problems);
-    }
-}
-
-fn check_exact(loaded: &Loaded, problems: &mut Vec<Problem>) {
-    let (key, dtype) = ("cache.compression_ratio", loaded.settings.model.kv_dtype);
-    let best = best_exact(dtype);
-    let Some(wanted) = loaded.settings.cache.encoding.ratio else {
-        return;
-    };
-    if wanted < best {
-        let reason = format!(
-            "{wanted} of the original size cannot be had without loss: {best} is the best ratio possible for {}",
-            dtype.name()
-        );
-        let hint = "raise it to that, or let blocks lose what a service accepts: cache.quantize \
-                    (use_quantization) and services.<name>.error_max";
-        problems.push(problem(loaded, key, CONTRADICTION, reason, hint));
-    }
-}
-
-fn check_lossy(loaded: &Loaded, problems: &mut Vec<Problem>) {
-    let settings = &loaded.settings;
-    let asked = &settings.cache.encoding;
-    let dtype = settings.model.kv_dtype;
-    let by_bits = asked.bits.and_then(EncodingSettings::rung_of_bits);
-    if let (Some(rung), Some(wanted)) = (by_bits, asked.ratio)
-        && wanted < rung.ratio(dtype)
-    {
-        let reason = format!(
-            "{wanted} of the original size is less than {} bits a number take, which is {} for {}",
-            asked.bits.unwrap_or_default(),
-            rung.ratio(dtype),
-            dtype.name()
-        );
-        let hint = "drop cache.quantization_bits, or raise the ratio";
-        problems.push(problem(
-            loaded,
-            "cache.compression_ratio",
-            CONTRADICTION,
-            reason,
-            hint,
-        ));
-        return;
-    }
-    if let Some(wanted) = asked
-        .ratio
-        .filter(|wanted| *wanted < Rung::Entropy.ratio(dtype))
-    {
-        let best = Rung::Entropy.ratio(dtype);
-        let reason = format!(
-            "{wanted} of the original size cannot be had at any accepted error: {best} is the best ratio possible for {}",
-            dtype.name()
-        );
-        problems.push(problem(
-            loaded,
-            "cache.compression_ratio",
-            CONTRADICTION,
-            reason,
-            "raise it",
-        ));
-        return;
-    }
-    let (key, rung) = match (asked.ratio, by_bits) {
-        (Some(_), _) => ("cache.compression_ratio", asked.coarsest_lossy(dtype)),
-        (None, Some(rung)) => ("cache.quantization_bits", rung),
-        (None, None) => return,
-    };
-    let is_exact_enough = asked
-        .ratio
-        .is_some_and(|wanted| wanted >= best_exact(dtype));
-    for (service, accepted) in bound_services(settings) {
-        if accepted >= rung.error_ppm() || is_exact_enough {
-            continue;
+    let dtype = loaded.settings.model.kv_dtype;
+    for section in sections(&loaded.settings) {
+        let found = section.against_strategy().into_iter();
+        for (word, reason, hint) in found.chain(section.out_of_reach(dtype)) {
+            let key = format!("{}.{word}", section.path);
+            problems.push(problem(loaded, &key, CONTRADICTION, reason, &hint));
         }
-        let best = best_lossy(dtype, accepted);
-        let reason = format!(
-            "asks for {}, which costs attention about {} of its output, and the service `{service}` accepts {}: {best} is the \
-             best ratio possible for it",
-            rung.name(),
-            share(rung.error_ppm()),
-            share(accepted),
-        );
-        let hint = format!(
-            "raise services.{service}.error_max to {}, or ask for a ratio that it allows",
-            share(rung.error_ppm())
-        );
-        problems.push(problem(loaded, key, CONTRADICTION, reason, &hint));
     }
 }
 
-fn any_service(settings: &Settings, is_so: impl Fn(&Settings, &str) -> bool) -> bool {
-    let mut services = settings.services.keys();
-    services.any(|service| is_so(settings, service))
-}
-
-/// The services that a wish must be possible for: of those whose blocks are quantized, the ones that state what they accept, or
-/// else the default of all. None where nothing is accepted.
-fn bound_services(settings: &Settings) -> Vec<(&str, u32)> {
-    let services = || {
-        let services = settings.services.iter();
-        services.filter(|(name, _)| settings.quantizes(name))
+/// An order that names a rung which nothing heeds. Settings get a warning for that; an order has no place for one.
+pub(super) fn check_order(
+    loaded: &Loaded,
+    service: &str,
+    ordered: StrategyOptions,
+    problems: &mut Vec<Problem>,
+) {
+    let storage = loaded.settings.storage(service);
+    let word = match (ordered.bits, ordered.ratio_ppm) {
+        _ if storage.heeds_error() => return,
+        (Some(_), _) => BITS,
+        (None, Some(_)) if !storage.is_encoded() => RATIO,
+        _ => return,
     };
-    let stated = services()
-        .filter_map(|(name, service)| Some((name.as_str(), service.error_ppm?)))
-        .filter(|(_, accepted)| *accepted > 0);
-    let stated: Vec<_> = stated.collect();
-    if stated.is_empty() {
-        let all = services().map(|(name, _)| (name.as_str(), settings.error_ppm(name)));
-        all.filter(|(_, accepted)| *accepted > 0).take(1).collect()
-    } else {
-        stated
+    let reason = "would have no effect under this strategy".to_owned();
+    let hint = "order `quantize` with it; for a ratio without loss, `compress`";
+    problems.push(problem(loaded, word, CONTRADICTION, reason, hint));
+}
+
+impl Section<'_> {
+    fn any_service(&self, is_so: impl Fn(&ServiceStorage) -> bool) -> bool {
+        self.services.iter().any(|(_, storage)| is_so(storage))
     }
+
+    fn against_strategy(&self) -> Option<Contradiction> {
+        let strategy = self.strategy?;
+        let (word, instead) = match strategy {
+            Strategy::Compressed if self.said.compress == Some(false) => (
+                "compress",
+                "`adaptive` is the same order of eviction over raw blocks",
+            ),
+            Strategy::Quantized if self.said.quantize == Some(false) => (
+                "quantize",
+                "`compressed` stores blocks smaller without loss",
+            ),
+            _ => return None,
+        };
+        let name = strategy.name();
+        let reason = format!("is false, and the strategy `{name}` is nothing else");
+        Some((word, reason, format!("drop one of the two; {instead}")))
+    }
+
+    fn out_of_reach(&self, dtype: KvDtype) -> Vec<Contradiction> {
+        if let Some(bits) = self.said.bits.filter(|bits| Rung::of_bits(*bits).is_none()) {
+            let reason = format!("{bits} bits a number are not a rung of the ladder");
+            return vec![(BITS, reason, "write 8 or 4".to_owned())];
+        }
+        let bound = self.bound_services();
+        if bound.is_empty() {
+            return Vec::from_iter(self.beyond_exact(dtype));
+        }
+        if let Some(beyond) = self.beyond_lossy(dtype) {
+            return vec![beyond];
+        }
+        let beyond = |(service, storage)| beyond_contract(service, &storage, dtype);
+        bound.into_iter().filter_map(beyond).collect()
+    }
+
+    /// The services that a wish must be possible for. For a service's own that is itself, if it heeds an error. For the node's, of those
+    /// whose blocks are quantized, the ones that state what they accept, or else one with the default of all.
+    fn bound_services(&self) -> Vec<(&str, ServiceStorage)> {
+        let services = self.services.iter().copied();
+        if self.path != NODE {
+            return services.filter(|(_, own)| own.heeds_error()).collect();
+        }
+        let (stated, mut silent): (Vec<_>, Vec<_>) = services
+            .filter(|(_, storage)| storage.quantizes() && storage.error_ppm() > 0)
+            .partition(|(_, storage)| storage.options.error_ppm.is_some());
+        silent.truncate(1);
+        if stated.is_empty() { silent } else { stated }
+    }
+
+    fn beyond_exact(&self, dtype: KvDtype) -> Option<Contradiction> {
+        let (wanted, best) = (self.said.ratio()?, best_exact(dtype));
+        (wanted < best && self.any_service(ServiceStorage::is_encoded)).then(|| {
+            let reason = format!(
+                "{wanted} of the original size cannot be had without loss: {best} is the best ratio possible for {}",
+                dtype.name()
+            );
+            let hint = format!(
+                "raise it to that, or let blocks lose what a service accepts: {}.quantize (use_quantization) and \
+                 services.<name>.error_max",
+                self.path
+            );
+            (RATIO, reason, hint)
+        })
+    }
+
+    fn beyond_lossy(&self, dtype: KvDtype) -> Option<Contradiction> {
+        let by_bits = self.said.bits.and_then(Rung::of_bits);
+        let best = by_bits.unwrap_or(Rung::Entropy).ratio(dtype);
+        let wanted = self.said.ratio().filter(|wanted| *wanted < best)?;
+        let (why, hint) = match self.said.bits {
+            Some(bits) => (
+                format!("is less than {bits} bits a number take, which is {best}"),
+                format!("drop {}.{BITS}, or raise the ratio", self.path),
+            ),
+            None => (
+                format!("cannot be had at any accepted error: {best} is the best ratio possible"),
+                "raise it".to_owned(),
+            ),
+        };
+        let reason = format!("{wanted} of the original size {why} for {}", dtype.name());
+        Some((RATIO, reason, hint))
+    }
+}
+
+fn beyond_contract(
+    service: &str,
+    storage: &ServiceStorage,
+    dtype: KvDtype,
+) -> Option<Contradiction> {
+    let word = match (storage.options.ratio(), storage.options.bits) {
+        (Some(wanted), _) if wanted < best_exact(dtype) => RATIO,
+        (None, Some(_)) => BITS,
+        _ => return None,
+    };
+    let (rung, accepted) = (storage.coarsest_lossy(), storage.error_ppm());
+    if accepted >= rung.error_ppm() {
+        return None;
+    }
+    let (needed, best) = (share(rung.error_ppm()), best_lossy(dtype, accepted));
+    let reason = format!(
+        "asks for {}, which costs attention about {needed} of its output, and the service `{service}` accepts {}: {best} is the \
+         best ratio possible for it",
+        rung.name(),
+        share(accepted),
+    );
+    let hint = format!(
+        "raise services.{service}.error_max to {needed}, or ask for a ratio that it allows"
+    );
+    Some((word, reason, hint))
 }
 
 fn best_exact(dtype: KvDtype) -> f64 {
@@ -163,10 +208,6 @@ fn best_lossy(dtype: KvDtype, accepted_ppm: u32) -> f64 {
     ratios.fold(best_exact(dtype), f64::min)
 }
 
-fn share(ppm: u32) -> String {
-    (f64::from(ppm) / 1e6).to_string()
-}
-
 /// Words that nothing heeds.
 pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
     let settings = &loaded.settings;
@@ -176,22 +217,25 @@ pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
             warnings.push(warning(key, origin, message));
         }
     };
-    let not_quantized =
-        "has no effect: blocks are not quantized (cache.quantize, or the strategy `quantized`)";
-    let is_any_lossy = any_service(settings, Settings::heeds_error);
-    if !is_any_lossy {
-        unheeded("cache.quantization_bits", not_quantized);
-    }
-    for service in settings.services.keys() {
-        if !settings.heeds_error(service) {
-            unheeded(&format!("services.{service}.error_max"), not_quantized);
+    let not_quantized = "has no effect: no block that it counts for is quantized (`quantize`, or the strategy `quantized`)";
+    let raw = "has no effect: the blocks that it counts for are stored raw (`compress`, or the strategy `compressed`)";
+    let none_ahead =
+        "has no effect: the node reads nothing ahead (cache.prefetch, cache.prefetch_blocks)";
+    for section in sections(settings) {
+        if !section.any_service(ServiceStorage::heeds_error) {
+            unheeded(&format!("{}.{BITS}", section.path), not_quantized);
+            if !section.any_service(ServiceStorage::is_encoded) {
+                unheeded(&format!("{}.{RATIO}", section.path), raw);
+            }
         }
     }
-    if !is_any_lossy && !any_service(settings, Settings::is_encoded) {
-        unheeded(
-            "cache.compression_ratio",
-            "has no effect: blocks are stored raw (cache.compress, or the strategy `compressed`)",
-        );
+    for service in settings.services.keys() {
+        if !settings.storage(service).heeds_error() {
+            unheeded(&format!("services.{service}.error_max"), not_quantized);
+        }
+        if settings.node_storage().prefetch_blocks() == 0 {
+            unheeded(&format!("services.{service}.prefetch_blocks"), none_ahead);
+        }
     }
 }
 

@@ -1,8 +1,10 @@
 //! The settings of one service: what may stand under `services.<name>` and, below that, under `settings` of a service's profile.
 
-use super::ours::{BYTES_MAX, STRATEGIES, TIME, count};
+use super::ours::{
+    BYTES_MAX, COMPRESSION_RATIO, PREFETCH_BLOCKS, QUANTIZATION_BITS, STRATEGIES, TIME, count,
+};
 use crate::plain::{ByteCount, Plain};
-use crate::settings::ServiceSettings;
+use crate::settings::{ServiceSettings, millionths, share};
 use crate::value::{Kind, Value};
 
 /// One word of a service's settings.
@@ -24,14 +26,14 @@ const PRIORITIES: &[&str] = &["critical", "high", "normal", "low", "background"]
 
 /// A setting kept in a field whose type says how it is read.
 macro_rules! setting {
-    ($word:literal, $kind:expr, $field:ident, $doc:literal) => {
+    ($word:literal, $kind:expr, $($field:ident).+, $doc:literal) => {
         ServiceKey {
             word: $word,
             kind: $kind,
             doc: $doc,
-            get: |service| Plain::to_value(&service.$field),
+            get: |service| Plain::to_value(&service.$($field).+),
             set: |service, value| {
-                service.$field = Plain::from_value(value)?;
+                service.$($field).+ = Plain::from_value(value)?;
                 Some(())
             },
         }
@@ -55,15 +57,46 @@ const KEYS: &[ServiceKey] = &[
         word: "error_max",
         kind: Kind::Ratio { min: 0.0, max: 1.0 },
         doc: "The relative error of the attention output that the service accepts where blocks are quantized: 0.02 without it, 0 for none.",
-        get: |service| {
-            let share = service.error_ppm.map(|ppm| f64::from(ppm) / 1e6);
-            share.map_or(Value::Absent, Value::Ratio)
-        },
+        get: |service| service.options.error_ppm.map(share).to_value(),
         set: |service, value| {
-            service.error_ppm = millionths(value);
+            service.options.error_ppm = Option::from_value(value)?.map(millionths);
             Some(())
         },
     },
+    setting!(
+        "compress",
+        Kind::Flag,
+        options.compress,
+        "As cache.compress, for this service and beside any strategy of its own."
+    ),
+    setting!(
+        "quantize",
+        Kind::Flag,
+        options.quantize,
+        "As cache.quantize, for this service and beside any strategy of its own."
+    ),
+    setting!(
+        "quantization_bits",
+        QUANTIZATION_BITS,
+        options.bits,
+        "As cache.quantization_bits, for this service; the node's bits and ratio do not count for it then."
+    ),
+    ServiceKey {
+        word: "compression_ratio",
+        kind: COMPRESSION_RATIO,
+        doc: "As cache.compression_ratio, for this service; the node's bits and ratio do not count for it then.",
+        get: |service| service.options.ratio_ppm.map(share).to_value(),
+        set: |service, value| {
+            service.options.ratio_ppm = Option::from_value(value)?.map(millionths);
+            Some(())
+        },
+    },
+    setting!(
+        "prefetch_blocks",
+        PREFETCH_BLOCKS,
+        options.prefetch_blocks,
+        "As cache.prefetch_blocks, for this service, on a node that reads ahead at all."
+    ),
     setting!(
         "port",
         Kind::Count {
@@ -159,18 +192,4 @@ pub(crate) const fn keys() -> &'static [ServiceKey] {
 /// The key of this word.
 pub(crate) fn find(word: &str) -> Option<&'static ServiceKey> {
     KEYS.iter().find(|key| key.word == word)
-}
-
-/// A share in millionths, rounded: finer than anybody measures an error.
-fn millionths(share: &Value) -> Option<u32> {
-    let Value::Ratio(share) = share else {
-        return None;
-    };
-    #[expect(
-        clippy::as_conversions,
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "the kind holds it between 0 and 1"
-    )]
-    Some((share * 1e6).round() as u32)
 }

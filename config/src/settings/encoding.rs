@@ -3,7 +3,7 @@
 //! Rungs are the ladder's, by name. Their sizes and errors here are typical, measured on the codec lab's profiles: good for
 //! refusing what cannot be, never for deciding what a block becomes. Nothing here knows a block.
 
-use super::{KvDtype, Settings, Strategy};
+use super::{KvDtype, Settings, Strategy, StrategyOptions};
 
 /// The error of the attention output that is accepted, in millionths, where blocks are to be quantized and a service does not
 /// say: two percent. Eight bits are promised to cost 0.6 to 1.2 percent, so nearly every block reaches them.
@@ -83,6 +83,15 @@ impl Rung {
     /// The rungs that lose something.
     pub(crate) const LOSSY: [Self; 3] = [Self::Int8, Self::Int4, Self::Entropy];
 
+    /// The rung with so many bits a number.
+    pub(crate) const fn of_bits(bits: u32) -> Option<Self> {
+        match bits {
+            8 => Some(Self::Int8),
+            4 => Some(Self::Int4),
+            _ => None,
+        }
+    }
+
     /// The name in `docs/codecs.md`.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -125,140 +134,138 @@ impl Rung {
     }
 }
 
+/// All that is said of one service's blocks: an order over the service's settings, and those over the node's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ServiceStorage {
+    /// What the node says, and what is said of the service: apart, since an order takes back words of the second only.
+    node: StrategyOptions,
+    own: (Option<Strategy>, StrategyOptions),
+    /// What holds by both.
+    strategy: Strategy,
+    pub(crate) options: StrategyOptions,
+    shrink: bool,
+    reads_ahead: bool,
+    dtype: KvDtype,
+}
+
 impl Settings {
-    /// What the blocks of a service become: as its own strategy says, or else as the node's settings do.
+    /// What the settings say of a service's blocks.
     #[must_use]
-    pub fn block_encoding(&self, service: &str) -> BlockEncoding {
-        self.encoding_of(service, self.own_strategy(service))
+    pub fn storage(&self, service: &str) -> ServiceStorage {
+        let node = self.node_storage();
+        let own = self.services.get(service);
+        own.map_or(node, |own| node.under(own.strategy, own.options))
     }
 
-    /// What they would become if the service had this strategy of its own.
+    /// What holds for a service that says nothing.
+    pub(crate) fn node_storage(&self) -> ServiceStorage {
+        let (cache, asked) = (&self.cache, &self.cache.encoding);
+        let options = StrategyOptions {
+            compress: asked.compress,
+            quantize: asked.quantize,
+            bits: asked.bits,
+            ratio_ppm: asked.ratio.map(super::millionths),
+            error_ppm: None,
+            prefetch_blocks: Some(cache.prefetch_blocks),
+        };
+        ServiceStorage {
+            node: options,
+            own: (None, StrategyOptions::default()),
+            strategy: cache.strategy,
+            options,
+            shrink: asked.shrink,
+            reads_ahead: cache.enabled && cache.prefetch && cache.prefetch_blocks > 0,
+            dtype: self.model.kv_dtype,
+        }
+    }
+}
+
+impl ServiceStorage {
+    /// What holds when this is said on top of it.
     #[must_use]
-    pub fn block_encoding_under(&self, service: &str, strategy: Strategy) -> BlockEncoding {
-        self.encoding_of(service, Some(strategy))
+    pub fn under(self, strategy: Option<Strategy>, options: StrategyOptions) -> Self {
+        let (own_strategy, own_options) = self.own;
+        let options = own_options.under(strategy, options);
+        let strategy = strategy.or(own_strategy);
+        Self {
+            own: (strategy, options),
+            strategy: strategy.unwrap_or(self.strategy),
+            options: self.node.under(strategy, options),
+            ..self
+        }
     }
 
-    fn encoding_of(&self, service: &str, own: Option<Strategy>) -> BlockEncoding {
-        let (asked, dtype) = (&self.cache.encoding, self.model.kv_dtype);
-        let error_ppm = self.error_ppm(service);
-        if self.quantizes_under(own) && error_ppm > 0 {
-            let coarsest = asked.coarsest_lossy(dtype);
+    /// Blocks read ahead of a chain that is read piece by piece, at most; 0 also where the node reads none ahead.
+    #[must_use]
+    pub fn prefetch_blocks(&self) -> u32 {
+        let asked = self.options.prefetch_blocks;
+        asked.filter(|_| self.reads_ahead).unwrap_or(0)
+    }
+
+    /// What blocks become.
+    #[must_use]
+    pub fn encoding(&self) -> BlockEncoding {
+        let error_ppm = self.error_ppm();
+        if self.quantizes() && error_ppm > 0 {
             BlockEncoding::Lossy {
                 error_ppm,
-                coarsest,
+                coarsest: self.coarsest_lossy(),
             }
-        } else if self.is_encoded_under(own) {
-            let enough = |rung: &Rung| {
-                asked
-                    .ratio
-                    .is_some_and(|wanted| rung.ratio(dtype) <= wanted)
-            };
-            let coarsest = Rung::EXACT.into_iter().find(enough);
+        } else if self.is_encoded() {
             BlockEncoding::Exact {
-                coarsest: coarsest.unwrap_or(Rung::Planes),
+                coarsest: self.first_to_reach(&Rung::EXACT).unwrap_or(Rung::Planes),
             }
-        } else if asked.shrink && own.unwrap_or(self.cache.strategy) == Strategy::Adaptive {
-            match self.late_error_ppm(service) {
-                0 => BlockEncoding::Late {
-                    error_ppm: 0,
-                    coarsest: Rung::Planes,
-                },
-                error_ppm => BlockEncoding::Late {
-                    error_ppm,
-                    coarsest: asked.coarsest_lossy(dtype),
-                },
+        } else if self.shrink && self.strategy == Strategy::Adaptive {
+            // Nobody asked for a loss, so only one that the service states itself counts.
+            let may_lose = self.options.quantize != Some(false);
+            let error_ppm = self.options.error_ppm.filter(|_| may_lose).unwrap_or(0);
+            let coarsest = match error_ppm {
+                0 => Rung::Planes,
+                _ => self.coarsest_lossy(),
+            };
+            BlockEncoding::Late {
+                error_ppm,
+                coarsest,
             }
         } else {
             BlockEncoding::Raw
         }
     }
 
-    /// What a service's blocks may lose when room is short, while they are not quantized: what it says itself, and nothing where it
-    /// says nothing.
-    fn late_error_ppm(&self, service: &str) -> u32 {
-        let stated = self.services.get(service).and_then(|it| it.error_ppm);
-        let may_lose = self.cache.encoding.quantize != Some(false);
-        stated.filter(|_| may_lose).unwrap_or(0)
-    }
-
     /// Whether what the service accepts has any effect.
-    pub(crate) fn heeds_error(&self, service: &str) -> bool {
-        let is_late = matches!(
-            self.block_encoding(service),
-            BlockEncoding::Late { error_ppm, .. } if error_ppm > 0
-        );
-        is_late || self.quantizes(service)
+    pub(crate) fn heeds_error(&self) -> bool {
+        self.quantizes() || matches!(self.encoding(), BlockEncoding::Late { error_ppm: 1.., .. })
     }
 
-    /// Whether the service's blocks may lose what it accepts.
-    pub(crate) fn quantizes(&self, service: &str) -> bool {
-        self.quantizes_under(self.own_strategy(service))
+    /// Whether blocks may lose at once what the service accepts.
+    pub(crate) fn quantizes(&self) -> bool {
+        let by_strategy = self.strategy == Strategy::Quantized;
+        self.options.quantize.unwrap_or(by_strategy)
     }
 
-    fn quantizes_under(&self, own: Option<Strategy>) -> bool {
-        let cache = &self.cache;
-        match own {
-            Some(own) => own == Strategy::Quantized,
-            None => {
-                let by_strategy = cache.strategy == Strategy::Quantized;
-                cache.encoding.quantize.unwrap_or(by_strategy)
-            }
-        }
+    /// Whether blocks are made smaller at once, with or without loss.
+    pub(crate) fn is_encoded(&self) -> bool {
+        let by_strategy = self.strategy == Strategy::Compressed;
+        self.options.compress.unwrap_or(by_strategy) || self.quantizes()
     }
 
-    /// Whether the service's blocks are made smaller, with or without loss.
-    pub(crate) fn is_encoded(&self, service: &str) -> bool {
-        self.is_encoded_under(self.own_strategy(service))
+    /// What the service accepts while blocks are quantized.
+    pub(crate) fn error_ppm(&self) -> u32 {
+        self.options.error_ppm.unwrap_or(ERROR_PPM_DEFAULT)
     }
 
-    fn is_encoded_under(&self, own: Option<Strategy>) -> bool {
-        let cache = &self.cache;
-        let compresses = match own {
-            Some(own) => own == Strategy::Compressed,
-            None => {
-                let by_strategy = cache.strategy == Strategy::Compressed;
-                cache.encoding.compress.unwrap_or(by_strategy)
-            }
-        };
-        compresses || self.quantizes_under(own)
-    }
-
-    /// The strategy that the service has of its own. It is about this service alone, so it counts before anything that is said
-    /// of the whole node.
-    fn own_strategy(&self, service: &str) -> Option<Strategy> {
-        self.services.get(service).and_then(|it| it.strategy)
-    }
-
-    /// What a service accepts while blocks are quantized.
-    pub(crate) fn error_ppm(&self, service: &str) -> u32 {
-        let stated = self.services.get(service).and_then(|it| it.error_ppm);
-        stated.unwrap_or(ERROR_PPM_DEFAULT)
-    }
-}
-
-impl EncodingSettings {
     /// The lossy rung that is enough for what was asked: the smallest one when nothing was.
-    pub(crate) fn coarsest_lossy(&self, dtype: KvDtype) -> Rung {
-        let by_bits = self.bits.and_then(Self::rung_of_bits);
-        let by_ratio = self.ratio.map(|wanted| {
-            let mut rungs = Rung::LOSSY.into_iter();
-            let enough = rungs.find(|rung| rung.ratio(dtype) <= wanted);
-            enough.unwrap_or(Rung::Entropy)
-        });
-        match (by_bits, by_ratio) {
-            (Some(bits), Some(ratio)) => bits.min(ratio),
-            (Some(rung), None) | (None, Some(rung)) => rung,
-            (None, None) => Rung::Entropy,
-        }
+    pub(crate) fn coarsest_lossy(&self) -> Rung {
+        let by_bits = self.options.bits.and_then(Rung::of_bits);
+        let asked = by_bits.into_iter().chain(self.first_to_reach(&Rung::LOSSY));
+        asked.min().unwrap_or(Rung::Entropy)
     }
 
-    /// The rung with so many bits a number.
-    pub(crate) const fn rung_of_bits(bits: u32) -> Option<Rung> {
-        match bits {
-            8 => Some(Rung::Int8),
-            4 => Some(Rung::Int4),
-            _ => None,
-        }
+    /// The first of these that reaches the ratio, where one is wanted.
+    fn first_to_reach(&self, rungs: &[Rung]) -> Option<Rung> {
+        let wanted = self.options.ratio()?;
+        let mut rungs = rungs.iter().copied();
+        rungs.find(|rung| rung.ratio(self.dtype) <= wanted)
     }
 }
 
@@ -275,7 +282,7 @@ mod tests {
         let mut settings = Settings::default();
         settings.model.kv_dtype = KvDtype::Bf16;
         change(&mut settings);
-        settings.block_encoding("default")
+        settings.storage("default").encoding()
     }
 
     #[test]
@@ -316,19 +323,19 @@ mod tests {
         let exact = BlockEncoding::Exact {
             coarsest: Rung::Planes,
         };
-        assert_eq!(settings.block_encoding("default"), exact);
-        assert_eq!(settings.block_encoding("exact"), exact);
-        assert_eq!(settings.block_encoding("late"), LATE);
+        assert_eq!(settings.storage("default").encoding(), exact);
+        assert_eq!(settings.storage("exact").encoding(), exact);
+        assert_eq!(settings.storage("late").encoding(), LATE);
         let lossy = BlockEncoding::Lossy {
             error_ppm: ERROR_PPM_DEFAULT,
             coarsest: Rung::Entropy,
         };
-        assert_eq!(settings.block_encoding("lossy"), lossy);
+        assert_eq!(settings.storage("lossy").encoding(), lossy);
         settings.cache.encoding.compress = Some(false);
         settings.cache.encoding.quantize = Some(false);
-        assert_eq!(settings.block_encoding("default"), LATE);
-        assert_eq!(settings.block_encoding("exact"), exact);
-        assert_eq!(settings.block_encoding("lossy"), lossy);
+        assert_eq!(settings.storage("default").encoding(), LATE);
+        assert_eq!(settings.storage("exact").encoding(), exact);
+        assert_eq!(settings.storage("lossy").encoding(), lossy);
     }
 
     #[test]
@@ -350,7 +357,7 @@ mod tests {
             encodings(|settings| {
                 settings.cache.encoding.quantize = quantize;
                 let service = settings.services.entry("default".to_owned());
-                service.or_default().error_ppm = Some(10_000);
+                service.or_default().options.error_ppm = Some(10_000);
             })
         };
         let lossy = BlockEncoding::Late {
@@ -388,6 +395,7 @@ mod tests {
                 .services
                 .entry("default".to_owned())
                 .or_default()
+                .options
                 .error_ppm = Some(0);
         });
         assert_eq!(

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::Strategy;
+use super::{Strategy, StrategyOptions};
 use crate::profile::Profile;
 use crate::value::Rate;
 
@@ -18,9 +18,8 @@ pub struct ServiceSettings {
     pub share_group: Option<String>,
     /// How its blocks are stored, whatever the node says; as the node says when it is silent. It names their order of eviction too.
     pub strategy: Option<Strategy>,
-    /// The relative error of the attention output that it accepts where blocks are quantized, in millionths; 0 for none at all,
-    /// [`crate::ERROR_PPM_DEFAULT`] where nothing is said.
-    pub error_ppm: Option<u32>,
+    /// What it says beside that.
+    pub options: StrategyOptions,
     /// The port of its own door; 0 lets the system choose.
     pub port: Option<u16>,
     /// How long its kept answers are good for; as the node says when it is silent.

@@ -4,8 +4,8 @@ use axum::Json as Answer;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::Encoding;
 use ultrakv_cluster::{QuotaRecord, ServiceUse};
+use ultrakv_config::BlockEncoding;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -134,10 +134,10 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
     };
     let (info, parts) = (engine.info(), state.cluster.quota_parts());
     let page_bytes = u64::from(state.settings.cache.page_bytes).max(1);
-    let payload_bytes = match state.cluster.encoding(service) {
-        Encoding::Raw | Encoding::Late(_) => info.block_bytes,
+    let payload_bytes = match state.cluster.storage(service).map(|it| it.encoding()) {
+        None | Some(BlockEncoding::Raw | BlockEncoding::Late { .. }) => info.block_bytes,
         // How small they become is known of each block only when it is stored.
-        Encoding::Exact { .. } | Encoding::Lossy(_) => 1,
+        Some(BlockEncoding::Exact { .. } | BlockEncoding::Lossy { .. }) => 1,
     };
     let block_bytes = payload_bytes
         .div_ceil(page_bytes)

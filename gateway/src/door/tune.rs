@@ -58,6 +58,8 @@ async fn strategy(
     request_body = StrategyBody,
     responses(
         (status = 200, description = "It holds on this node, and on the others some milliseconds later.", body = StrategyAnswer),
+        (status = 400, description = "There is no such strategy, or an option is out of its bounds.", content_type = "application/problem+json",
+            body = inline(crate::problem::ProblemBody)),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(crate::problem::ProblemBody)),
         (status = 409, description = "It cannot be had beside the settings of this node.", content_type = "application/problem+json",
@@ -72,15 +74,17 @@ async fn strategy_set(
 ) -> Result<Answer<StrategyAnswer>, Problem> {
     known(&state, &name)?;
     let strategy = body.strategy.as_deref().map(strategy_named).transpose()?;
-    if let Some(refused) = strategy.and_then(|own| state.settings.refuses_strategy(&name, own)) {
+    let options = body.options()?;
+    let refuses = |own| state.settings.refuses_strategy(&name, own, options);
+    if let Some(refused) = strategy.and_then(refuses) {
         let told = format!("{}: {}", refused.key, refused.reason);
         return Err(Problem::new(StatusCode::CONFLICT, "strategy_refused", told)
             .hint(refused.hint.unwrap_or_default())
             .param("strategy"));
     }
-    let ordered = strategy.map(Strategy::name);
-    state.cluster.set_strategy(&name, ordered, deadline).await?;
-    tracing::info!(service = name, strategy = ordered, "a strategy was ordered");
+    let order = strategy.map(|strategy| (strategy, options));
+    state.cluster.set_strategy(&name, order, deadline).await?;
+    tracing::info!(service = name, ?order, "a strategy was ordered");
     Ok(Answer(StrategyAnswer::of(&state, name)))
 }
 

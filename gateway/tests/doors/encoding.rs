@@ -6,7 +6,7 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::json as value;
 use ultrakv_cache::KeySpace;
-use ultrakv_config::{EncodingSettings, ServiceSettings, Settings, Strategy};
+use ultrakv_config::{EncodingSettings, ServiceSettings, Settings, Strategy, StrategyOptions};
 use ultrakv_model::ReferenceConfig;
 
 use crate::house::{House, json, send, settings};
@@ -183,7 +183,7 @@ async fn with_loss_blocks_shrink_by_their_rung_and_attention_stays_within_what_w
             settings.cache.strategy = Strategy::Quantized;
             settings.cache.encoding.bits = Some(bits);
             let service = settings.services.entry("default".to_owned()).or_default();
-            service.error_ppm = error_ppm;
+            service.options.error_ppm = error_ppm;
         })
         .await;
         ask(&house, "default").await;
@@ -213,7 +213,10 @@ async fn who_accepts_no_error_gets_nothing_of_a_lossy_partner_of_its_share_group
         for (name, error_ppm) in [("left", 0), ("right", 250_000)] {
             let service = ServiceSettings {
                 share_group: Some("pair".to_owned()),
-                error_ppm: Some(error_ppm),
+                options: StrategyOptions {
+                    error_ppm: Some(error_ppm),
+                    ..StrategyOptions::default()
+                },
                 ..ServiceSettings::default()
             };
             settings.services.insert(name.to_owned(), service);

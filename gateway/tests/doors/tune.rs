@@ -154,6 +154,59 @@ async fn a_services_strategy_is_ordered_and_given_back() {
 }
 
 #[tokio::test]
+async fn options_are_ordered_with_a_strategy_and_a_refused_order_changes_nothing() {
+    let house = House::open(settings()).await;
+    let path = "/v1/services/left/strategy";
+    let order = value!({"strategy": "lru", "use_quantization": true, "quantization_bits": 4, "error_max": 0.2, "prefetch_size": 40});
+    let expected = value!({"service": "left", "strategy": "lru", "is_ordered": true, "stored": "lossy", "coarsest": "int4",
+        "error_max": 0.2, "prefetch_blocks": 40});
+    assert_eq!(put(&house, path, &order).await, expected);
+
+    let (invalid, refused) = ((400, "strategy_option_invalid"), (409, "strategy_refused"));
+    for (body, expected) in [
+        (value!({"strategy": "lru", "error_max": -1}), invalid),
+        (value!({"strategy": null, "compress": true}), invalid),
+        (
+            value!({"strategy": "quantized", "quantize": false}),
+            refused,
+        ),
+        (
+            value!({"strategy": "quantized", "quantization_bits": 4}),
+            refused,
+        ),
+        (
+            value!({"strategy": "compressed", "compression_ratio": 0.3}),
+            refused,
+        ),
+    ] {
+        let (status, code) = failure(house.admin(Method::PUT, path).json(&body)).await;
+        assert_eq!((status, code.as_str()), expected, "{body}");
+    }
+    assert_eq!(json(house.admin(Method::GET, path)).await.1, expected);
+
+    let told = put(&house, path, &value!({"strategy": "lru"})).await;
+    assert_eq!(
+        (&told["stored"], &told["prefetch_blocks"]),
+        (&value!("raw"), &value!(16))
+    );
+}
+
+#[tokio::test]
+async fn a_conversation_goes_on_when_its_service_accepts_another_error() {
+    let house = House::open(settings()).await;
+    let prompt_tokens = async || {
+        let body = value!({"text": "go on", "max_length": 2, "session_id": "s", "continues": true});
+        let request = house.http(Method::POST, "/api/v1/kv-cache/process");
+        let (_, told) = json(request.json(&body)).await;
+        told["metadata"]["prompt_tokens"].as_u64().expect("tokens")
+    };
+    let first = prompt_tokens().await;
+    let order = value!({"strategy": "quantized", "error_max": 0.1});
+    put(&house, "/v1/services/default/strategy", &order).await;
+    assert!(prompt_tokens().await > first);
+}
+
+#[tokio::test]
 async fn a_service_is_evicted_in_the_order_of_its_own_strategy() {
     let mut settings = settings();
     let service = settings.services.get_mut("default").expect("a service");

@@ -80,6 +80,7 @@ fn tokens(text: &str) -> Result<Tokens, String> {
 Examples:
   ultrakv strategy bul                     how the blocks of a service are stored
   ultrakv strategy bul quantized           from now on, on every node, over restarts
+  ultrakv strategy bul lru --quantize --quantization-bits 4 --error-max 0.2
   ultrakv strategy bul --reset             as each node's settings say again
 
 A strategy also says which of the service's blocks go first; for all others: `ultrakv policy --set`.")]
@@ -90,6 +91,44 @@ pub(crate) struct StrategyArguments {
     /// lru, lfu, adaptive, compressed or quantized; paged where the node has small pages.
     #[arg(value_name = "STRATEGY", conflicts_with = "reset")]
     pub(crate) strategy: Option<String>,
+    /// Store blocks smaller without loss, under any strategy.
+    #[arg(long, requires = "strategy", conflicts_with = "reset")]
+    pub(crate) compress: bool,
+    /// Let blocks lose what the service accepts, under any strategy.
+    #[arg(long, requires = "strategy", conflicts_with = "reset")]
+    pub(crate) quantize: bool,
+    /// Bits of a number, 8 or 4, below which no block goes.
+    #[arg(
+        long,
+        value_name = "BITS",
+        requires = "strategy",
+        conflicts_with = "reset"
+    )]
+    pub(crate) quantization_bits: Option<u32>,
+    /// Stored bytes over original bytes that are wanted.
+    #[arg(
+        long,
+        value_name = "RATIO",
+        requires = "strategy",
+        conflicts_with = "reset"
+    )]
+    pub(crate) compression_ratio: Option<serde_json::Number>,
+    /// The relative error of the attention output that the service accepts.
+    #[arg(
+        long,
+        value_name = "SHARE",
+        requires = "strategy",
+        conflicts_with = "reset"
+    )]
+    pub(crate) error_max: Option<serde_json::Number>,
+    /// Blocks read ahead of a chain that is read piece by piece, at most.
+    #[arg(
+        long,
+        value_name = "BLOCKS",
+        requires = "strategy",
+        conflicts_with = "reset"
+    )]
+    pub(crate) prefetch_blocks: Option<u32>,
     /// Take back what was ordered.
     #[arg(long)]
     pub(crate) reset: bool,

@@ -36,8 +36,7 @@ pub(super) async fn strategy(arguments: &StrategyArguments) -> Result<(), Failur
     let client = client(&arguments.reach)?;
     let path = strategy_path(&arguments.service)?;
     let answer = if arguments.reset || arguments.strategy.is_some() {
-        let body = json!({ "strategy": arguments.strategy });
-        client.put(&path, &body).await?
+        client.put(&path, &order(arguments)).await?
     } else {
         client.get(&path).await?
     };
@@ -56,6 +55,21 @@ fn change(arguments: &BudgetArguments) -> Map<String, Value> {
     let given = fields.into_iter();
     given
         .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+        .collect()
+}
+
+fn order(arguments: &StrategyArguments) -> Value {
+    let options = [
+        ("compress", json!(arguments.compress.then_some(true))),
+        ("quantize", json!(arguments.quantize.then_some(true))),
+        ("quantization_bits", json!(arguments.quantization_bits)),
+        ("compression_ratio", json!(arguments.compression_ratio)),
+        ("error_max", json!(arguments.error_max)),
+        ("prefetch_blocks", json!(arguments.prefetch_blocks)),
+    ];
+    let given = options.into_iter().filter(|(_, value)| !value.is_null());
+    given
+        .chain([("strategy", json!(arguments.strategy))])
         .collect()
 }
 
@@ -125,7 +139,11 @@ fn stored(told: &Value) -> String {
     };
     let (service, strategy) = (word("service"), word("strategy"));
     let form = word("stored");
-    format!("{service}: {strategy}, {source}; blocks are stored {form}{coarsest}{error}")
+    let ahead = match number(told, "prefetch_blocks") {
+        0 => String::new(),
+        blocks => format!("; up to {blocks} are read ahead"),
+    };
+    format!("{service}: {strategy}, {source}; blocks are stored {form}{coarsest}{error}{ahead}")
 }
 
 #[cfg(test)]
@@ -157,6 +175,26 @@ mod tests {
             Value::Object(change),
             json!({"tokens": 4096, "entry_bytes": 1024})
         );
+    }
+
+    #[test]
+    fn options_are_sent_where_they_were_given_and_only_with_a_strategy() {
+        let ordered = |line: &str| {
+            let words = ["ultrakv", "strategy", "bul"].into_iter();
+            match Arguments::try_parse_from(words.chain(line.split(' ')))
+                .ok()?
+                .command
+            {
+                Command::Strategy(arguments) => Some(order(&arguments)),
+                _ => panic!("another command"),
+            }
+        };
+        let expected = json!({"strategy": "lru", "quantize": true, "error_max": 0.2});
+        assert_eq!(ordered("lru --quantize --error-max 0.2"), Some(expected));
+        assert_eq!(ordered("--reset"), Some(json!({"strategy": null})));
+        for wrong in ["--compress", "--reset --compress", "lru --error-max NaN"] {
+            assert_eq!(ordered(wrong), None, "{wrong}");
+        }
     }
 
     #[test]

@@ -158,6 +158,7 @@ impl World {
                 blocks: addresses(chain, from..from + blocks),
                 found: demanded(kind, blocks),
                 is_whole: whole,
+                read_ahead_blocks_max: None,
             }),
             Step::Evict { chain, place } => PrefetchEvent::Evicted {
                 key: address(chain, place).key,

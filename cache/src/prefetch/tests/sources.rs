@@ -208,6 +208,35 @@ fn a_chain_that_is_read_piece_by_piece_is_read_ahead() {
     assert!(rig.prefetcher.reach <= most);
 }
 
+#[test]
+fn an_asker_is_read_ahead_for_as_far_as_it_says_itself() {
+    let mut rig = Rig::new(PrefetchConfig {
+        arrival: false,
+        session: false,
+        read_ahead_blocks_max: 2,
+        ..config()
+    });
+    rig.arrive(addresses(1, 0..30), None);
+    let mut ahead = |places: std::ops::Range<u32>, read_ahead_blocks_max| {
+        rig.tell(PrefetchEvent::Demanded(Demand {
+            arena: ARENA,
+            found: vec![Held::Here; places.len()],
+            blocks: addresses(1, places),
+            is_whole: false,
+            read_ahead_blocks_max,
+        }));
+        let (_, blocks) = rig.question()?;
+        rig.locate(|_| THERE);
+        rig.land(STORED);
+        Some(blocks.len())
+    };
+    assert_eq!(ahead(0..2, Some(0)), None);
+    assert_eq!(ahead(0..2, Some(5)), Some(2));
+    assert_eq!(ahead(2..4, Some(5)), Some(4), "beyond the prefetcher's own");
+    assert_eq!(ahead(4..8, Some(5)), Some(5));
+    assert_eq!(ahead(8..13, None), Some(2));
+}
+
 /// Teaches that conversations go on after about a minute.
 fn habitual(rig: &mut Rig) {
     for chain in 0..70 {

@@ -194,8 +194,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             })
         }),
         name().prop_map(|service| Command::ServiceRemove { service }),
-        (name(), prop::option::of(name()))
-            .prop_map(|(service, strategy)| Command::StrategySet { service, strategy }),
+        (name(), prop::option::of(name()), any::<Option<bool>>()).prop_map(strategy_set),
         (any_sharing(), 0..3_u64).prop_map(|(sharing, generation)| Command::Purge {
             sharing,
             generation
@@ -296,5 +295,17 @@ proptest! {
         let flipped = at.index(chunks[which].len());
         chunks[which][flipped] ^= 1 << bit;
         prop_assert!(rebuilt(&chunks).is_err());
+    }
+}
+
+fn strategy_set((service, strategy, compress): (String, Option<String>, Option<bool>)) -> Command {
+    let options = ultrakv_config::StrategyOptions {
+        compress,
+        ..Default::default()
+    };
+    Command::StrategySet {
+        service,
+        strategy,
+        options,
     }
 }

@@ -101,6 +101,7 @@ async fn a_command_newer_than_the_clusters_version_is_refused_and_never_logged()
     let order = Command::StrategySet {
         service: "a".to_owned(),
         strategy: Some("lru".to_owned()),
+        options: ultrakv_config::StrategyOptions::default(),
     };
     let refusal = Refusal::VersionNotReached {
         needed: 2,

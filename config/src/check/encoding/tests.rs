@@ -1,6 +1,6 @@
 //! Wishes for smaller blocks against what services accept, as they are typed.
 
-use crate::settings::{BlockEncoding, Rung};
+use crate::settings::{BlockEncoding, Rung, Strategy, StrategyOptions};
 use crate::{ConfigError, FlagValue, Loaded, Sources, load, to_yaml};
 
 /// Settles `--set` flags, for bf16.
@@ -20,7 +20,7 @@ fn settled(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
 #[track_caller]
 fn becomes(pairs: &[(&str, &str)], encoding: BlockEncoding) -> Loaded {
     let loaded = settled(pairs).unwrap_or_else(|error| panic!("{error}"));
-    assert_eq!(loaded.settings.block_encoding("default"), encoding);
+    assert_eq!(loaded.settings.storage("default").encoding(), encoding);
     loaded
 }
 
@@ -117,7 +117,10 @@ fn a_service_that_accepts_nothing_stays_exact_beside_one_that_does() {
         exact(Rung::Planes),
     );
     let settings = &loaded.settings;
-    assert_eq!(settings.block_encoding("a.b"), lossy(50_000, Rung::Entropy));
+    assert_eq!(
+        settings.storage("a.b").encoding(),
+        lossy(50_000, Rung::Entropy)
+    );
     let shown = to_yaml(&loaded);
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("shown.yaml");
@@ -250,7 +253,10 @@ fn a_service_of_its_own_strategy_is_held_to_that_and_bound_by_nothing_else() {
         late(0, Rung::Planes),
     );
     let settings = &loaded.settings;
-    assert_eq!(settings.block_encoding("bul"), lossy(50_000, Rung::Entropy));
+    assert_eq!(
+        settings.storage("bul").encoding(),
+        lossy(50_000, Rung::Entropy)
+    );
     assert_eq!(loaded.warnings, []);
     refused(
         &[
@@ -279,5 +285,111 @@ fn a_service_of_its_own_strategy_is_held_to_that_and_bound_by_nothing_else() {
     ];
     warned(&raw, "services.bul.error_max");
     let loaded = becomes(&raw, lossy(20_000, Rung::Int8));
-    assert_eq!(loaded.settings.block_encoding("bul"), BlockEncoding::Raw);
+    assert_eq!(
+        loaded.settings.storage("bul").encoding(),
+        BlockEncoding::Raw
+    );
+}
+
+#[test]
+fn a_services_own_options_count_before_the_nodes() {
+    let loaded = becomes(
+        &[
+            ("cache.strategy", "quantized"),
+            ("cache.quantization_bits", "8"),
+            ("services.small.compression_ratio", "0.3"),
+            ("services.small.error_max", "0.2"),
+            ("services.small.prefetch_blocks", "40"),
+            ("services.exact.strategy", "lru"),
+            ("services.exact.compress", "yes"),
+            ("services.exact.compression_ratio", "0.76"),
+            ("services.raw.quantize", "no"),
+        ],
+        lossy(20_000, Rung::Int8),
+    );
+    assert_eq!(loaded.warnings, []);
+    let of = |service| {
+        let storage = loaded.settings.storage(service);
+        (storage.encoding(), storage.prefetch_blocks())
+    };
+    assert_eq!(of("small"), (lossy(200_000, Rung::Int4), 40));
+    assert_eq!(of("exact"), (exact(Rung::Exponent), 16));
+    assert_eq!(of("raw"), (BlockEncoding::Raw, 16));
+}
+
+#[test]
+fn a_services_own_options_are_checked_as_the_nodes_are() {
+    let quantized = ("services.bul.strategy", "quantized");
+    let (bits, ratio) = (
+        "services.bul.quantization_bits",
+        "services.bul.compression_ratio",
+    );
+    // That another accepts more is no help to it.
+    let other = [
+        ("cache.quantize", "yes"),
+        ("services.other.error_max", "0.5"),
+    ];
+    refused(
+        &[quantized, (ratio, "0.3"), other[0], other[1]],
+        ratio,
+        "0.53 is the best",
+    );
+    refused(
+        &[("services.bul.compress", "yes"), (ratio, "0.3")],
+        ratio,
+        "0.7 is the best",
+    );
+    refused(&[quantized, (bits, "6")], bits, "6 bits a number");
+    let quantize = "services.bul.quantize";
+    refused(&[quantized, (quantize, "no")], quantize, "nothing else");
+    warned(&[(bits, "8")], bits);
+    warned(&[(ratio, "0.8")], ratio);
+    let ahead = "services.bul.prefetch_blocks";
+    warned(&[("cache.prefetch", "no"), (ahead, "8")], ahead);
+}
+
+#[test]
+fn a_ban_on_loss_outlasts_a_strategy_that_does_not_ask_for_loss() {
+    let banned = [
+        ("cache.quantize", "no"),
+        ("services.default.strategy", "adaptive"),
+        ("services.default.error_max", "0.1"),
+    ];
+    becomes(&banned, late(0, Rung::Planes));
+    let lifted = [
+        banned[0],
+        ("services.default.strategy", "quantized"),
+        banned[2],
+    ];
+    let settings = becomes(&lifted, lossy(100_000, Rung::Entropy)).settings;
+    let ordered = settings
+        .storage("default")
+        .under(Some(Strategy::Adaptive), StrategyOptions::default());
+    assert_eq!(ordered.encoding(), late(0, Rung::Planes));
+}
+
+#[test]
+fn an_order_is_judged_by_what_it_makes_of_its_own_service() {
+    let node = [
+        ("cache.quantize", "yes"),
+        ("cache.compression_ratio", "0.3"),
+        ("services.a.error_max", "0.2"),
+    ];
+    let settings = settled(&node).expect("settings").settings;
+    let is_refused = |strategy, said: &[(&str, &str)]| {
+        let said = said.iter().map(|(word, text)| (*word, (*text).to_owned()));
+        let options = StrategyOptions::parse(said).expect("options");
+        settings.refuses_strategy("a", strategy, options).is_some()
+    };
+    let (bits, ratio) = (("quantization_bits", "8"), ("compression_ratio", "0.3"));
+    assert!(!is_refused(Strategy::Lru, &[]));
+    assert!(!is_refused(Strategy::Quantized, &[bits]));
+    assert!(!is_refused(Strategy::Adaptive, &[ratio]));
+    assert!(is_refused(
+        Strategy::Adaptive,
+        &[ratio, ("error_max", "0.01")]
+    ));
+    assert!(is_refused(Strategy::Quantized, &[bits, ("error_max", "0")]));
+    assert!(is_refused(Strategy::Lru, &[ratio]));
+    assert!(is_refused(Strategy::Compressed, &[bits]));
 }

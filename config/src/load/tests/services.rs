@@ -36,7 +36,7 @@ fn a_service_has_a_strategy_of_its_own_which_is_shown_and_decides_how_its_blocks
     assert_eq!(strategy("export.ia"), Some(Strategy::Adaptive));
     assert_eq!(strategy("default"), None);
     assert_eq!(loaded.warnings, []);
-    let encoding = |name: &str| loaded.settings.block_encoding(name);
+    let encoding = |name: &str| loaded.settings.storage(name).encoding();
     let exact = BlockEncoding::Exact {
         coarsest: Rung::Planes,
     };

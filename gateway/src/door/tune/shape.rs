@@ -3,8 +3,9 @@
 use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
 use serde::{Deserialize, Deserializer, Serialize};
-use ultrakv_actors::{Encoding, ShardReport};
-use ultrakv_cache::{Budget, Codec};
+use ultrakv_actors::ShardReport;
+use ultrakv_cache::Budget;
+use ultrakv_config::{BlockEncoding, StrategyOptions};
 use utoipa::ToSchema;
 
 use crate::problem::Problem;
@@ -24,7 +25,7 @@ impl<S: Send + Sync> FromRequestParts<S> for ServiceNamed {
     }
 }
 
-/// How a service's blocks are to be stored.
+/// How a service's blocks are to be stored. It replaces what was ordered before; an option that is absent is left to the strategy and the settings.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StrategyBody {
@@ -32,6 +33,49 @@ pub(super) struct StrategyBody {
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(example = "quantized")]
     pub(super) strategy: Option<String>,
+    /// Whether blocks are made smaller without loss, under any strategy. Also `use_compression`.
+    #[serde(alias = "use_compression")]
+    compress: Option<bool>,
+    /// Whether blocks may lose what the service accepts, under any strategy. Also `use_quantization`.
+    #[serde(alias = "use_quantization")]
+    quantize: Option<bool>,
+    /// Bits of a number, 8 or 4, below which no block goes.
+    quantization_bits: Option<u32>,
+    /// Stored bytes over original bytes that are wanted, from 0.01 to 1.
+    compression_ratio: Option<f64>,
+    /// The relative error of the attention output that is accepted, from 0 to 1.
+    error_max: Option<f64>,
+    /// Blocks read ahead of a chain that is read piece by piece, up to 4 096. Also `prefetch_size`.
+    #[serde(alias = "prefetch_size")]
+    prefetch_blocks: Option<u32>,
+}
+
+impl StrategyBody {
+    /// What is said beside the strategy, within the bounds that it has in the settings.
+    pub(super) fn options(&self) -> Result<StrategyOptions, Problem> {
+        fn said(word: &str, value: Option<impl ToString>) -> Option<(&str, String)> {
+            Some((word, value?.to_string()))
+        }
+        let said = [
+            said("compress", self.compress),
+            said("quantize", self.quantize),
+            said("quantization_bits", self.quantization_bits),
+            said("compression_ratio", self.compression_ratio),
+            said("error_max", self.error_max),
+            said("prefetch_blocks", self.prefetch_blocks),
+        ];
+        let invalid = |told: String| {
+            Problem::bad_request("strategy_option_invalid", told).hint(
+                "options stand beside a strategy, and take what they take under `services.<name>`",
+            )
+        };
+        let options = StrategyOptions::parse(said.into_iter().flatten())
+            .map_err(|wrong| invalid(format!("{}: {}", wrong.key, wrong.reason)))?;
+        if self.strategy.is_none() && !options.is_empty() {
+            return Err(invalid("a strategy of null takes no options".to_owned()));
+        }
+        Ok(options)
+    }
 }
 
 /// How a service's blocks are stored.
@@ -53,6 +97,9 @@ pub(super) struct StrategyAnswer {
     /// The relative error of the attention output that is accepted.
     #[schema(example = 0.02)]
     error_max: f64,
+    /// Blocks read ahead of a chain that is read piece by piece, at most; 0 also where this node reads none ahead.
+    #[schema(example = 16)]
+    prefetch_blocks: u32,
 }
 
 impl StrategyAnswer {
@@ -61,14 +108,18 @@ impl StrategyAnswer {
         let own = settings.services.get(&service).and_then(|it| it.strategy);
         let settled = own.unwrap_or(settings.cache.strategy).name();
         let ordered = state.cluster.strategy(&service);
-        let (stored, coarsest, error_ppm) = match state.cluster.encoding(&service) {
-            Encoding::Raw => ("raw", None, 0),
-            Encoding::Late(None) => ("late", Some(Codec::Planes.name()), 0),
-            Encoding::Late(Some(quality)) => {
-                ("late", Some(quality.coarsest.name()), quality.error_ppm)
-            }
-            Encoding::Exact { coarsest } => ("exact", Some(coarsest.name()), 0),
-            Encoding::Lossy(quality) => ("lossy", Some(quality.coarsest.name()), quality.error_ppm),
+        let storage = state.cluster.storage(&service);
+        let (stored, coarsest, error_ppm) = match storage.map(|it| it.encoding()) {
+            None | Some(BlockEncoding::Raw) => ("raw", None, 0),
+            Some(BlockEncoding::Exact { coarsest }) => ("exact", Some(coarsest.name()), 0),
+            Some(BlockEncoding::Late {
+                error_ppm,
+                coarsest,
+            }) => ("late", Some(coarsest.name()), error_ppm),
+            Some(BlockEncoding::Lossy {
+                error_ppm,
+                coarsest,
+            }) => ("lossy", Some(coarsest.name()), error_ppm),
         };
         Self {
             service,
@@ -77,6 +128,7 @@ impl StrategyAnswer {
             stored,
             coarsest,
             error_max: f64::from(error_ppm) / 1e6,
+            prefetch_blocks: storage.map_or(0, |it| it.prefetch_blocks()),
         }
     }
 }
