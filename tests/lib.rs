@@ -88,6 +88,9 @@ fn build(release: bool) -> Result<()> {
     build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
     if release {
         build.arg("--release");
+    } else {
+        // With a test among the targets, features are those of `cargo test`: else half of our crates are built once more.
+        build.args(["--test", "it"]);
     }
     let status = build.status().context("running cargo build")?;
     if !status.success() {
