@@ -14,8 +14,9 @@
 //! 3. The *index* of a class at an age is the best ratio of the chance of a use to the time waited for it.
 //!    Where a client said when it will use a block, the greater of this and of what `hints` makes of that.
 //! 4. Score = index × cost of computing the block again ÷ bytes it takes as it is stored.
-//! 5. A victim is the lowest score among some leaves drawn by chance and the newest; of equal ones the deepest. A newcomer
-//!    whose score is lower still is not stored at all.
+//! 5. A victim is the lowest score among some leaves drawn by chance, those that victims left as leaves, and the newest; of equal ones
+//!    the deepest. Chains mostly go whole, so nothing is drawn while a candidate is as low as the last draw's victim. A newcomer whose
+//!    score is lower still is not stored at all.
 //! 6. Where a chain's runs lie on several shards, a leaf here may be what leads to blocks elsewhere, and each shard decides alone. So
 //!    that all of them give up the same chains, and from their ends, blocks are then *spread*: depth and visit make no class, the last
 //!    block of a run counts as continued, and a block is worth the more the nearer it lies to the root.
@@ -59,7 +60,7 @@ pub(super) static RECIPE: Recipe = Recipe {
     make: |setup| Box::new(Adaptive::new(setup)),
 };
 
-/// Leaves drawn for one victim, beside those that earlier draws left.
+/// Leaves of one draw, beside those that earlier draws left.
 const DRAWN: u32 = 16;
 
 /// Records read together, so that the lines they miss in the processor's cache arrive together.
@@ -67,10 +68,6 @@ const BATCH: usize = 16;
 
 /// Blocks of a path that are on their way from memory while one is counted.
 const PATH_AHEAD: usize = 8;
-
-/// Blocks present from which on the next draw's leaves are asked for ahead. The records of fewer lie in the processor's caches, and come
-/// from there sooner than it takes to ask.
-const DRAW_AHEAD_MIN: u32 = 1 << 17;
 
 /// Leaves drawn when none are left.
 const DRAWN_FIRST: u32 = 64;
@@ -254,6 +251,9 @@ impl Adaptive {
             && forest.children(BlockId(heir)) == 1
         {
             self.change(heir, LEAF, true);
+            if let Some(list) = self.records[heir].list() {
+                self.offer(list, heir, self.records[heir]);
+            }
         }
         if self.newest == Some(id) {
             self.newest = heir;
@@ -271,44 +271,20 @@ impl Adaptive {
         None
     }
 
-    /// The lowest score among leaves of one list: candidates of earlier draws, some drawn now, and the newest.
+    /// The lowest score among leaves of one list: the candidates, new ones where those do not suffice, and the newest.
     fn lowest_drawn(&mut self, forest: &Forest, list: usize) -> Option<BlockId> {
-        let len = self.leaves[list].len();
         let mut pool = std::mem::take(&mut self.pools[list]);
-        let draws = if pool.is_empty() { DRAWN_FIRST } else { DRAWN };
         pool.refresh(self.request, |id| {
             self.candidate(id, list).map(|candidate| candidate.score)
         });
-        for from in (0..draws.min(len)).step_by(BATCH) {
-            let mut places = [0; BATCH];
-            for (place, next) in places.iter_mut().zip(from..) {
-                *place = if len <= draws {
-                    next
-                } else {
-                    self.chance.below(len)
-                };
-            }
-            self.draw(forest, &mut pool, list, places);
-        }
-        let mut lowest = None;
-        while let Some((place, found)) = pool.lowest() {
-            match self.candidate(found.id, list) {
-                None => pool.remove(place),
-                Some(_) if !forest.is_leaf(BlockId(found.id)) => {
-                    // It was linked to a child that had been here before.
-                    self.change(found.id, LEAF, false);
-                    pool.remove(place);
-                }
-                Some(now) if found.score < now.score => pool.rescore(place, now.score),
-                Some(now) => {
-                    lowest = Some(now);
-                    break;
-                }
-            }
-        }
         self.pools[list] = pool;
-        if self.present >= DRAW_AHEAD_MIN {
-            self.ask_for_next_draw(list);
+        let mut lowest = self.lowest_known(forest, list);
+        // Few leaves are all looked at every time: which of them goes matters most there.
+        let are_few = self.leaves[list].len() <= DRAWN;
+        if are_few || !lowest.is_some_and(|lowest| self.pools[list].spares_a_draw(&lowest)) {
+            self.draw(forest, list);
+            lowest = self.lowest_known(forest, list);
+            self.pools[list].drew(lowest);
         }
         // Of the newest path the end only: were it kept among the candidates, each next block of its chain would make it void.
         let newest = self.newest.and_then(|BlockId(id)| self.candidate(id, list));
@@ -317,6 +293,23 @@ impl Adaptive {
                 && forest.is_leaf(BlockId(newest.id))
         });
         newest.or(lowest).map(|candidate| BlockId(candidate.id))
+    }
+
+    /// The lowest of a list's candidates, as it stands now.
+    fn lowest_known(&mut self, forest: &Forest, list: usize) -> Option<Candidate> {
+        loop {
+            let (place, found) = self.pools[list].lowest()?;
+            match self.candidate(found.id, list) {
+                None => self.pools[list].remove(place),
+                Some(_) if !forest.is_leaf(BlockId(found.id)) => {
+                    // It was linked to a child that had been here before.
+                    self.change(found.id, LEAF, false);
+                    self.pools[list].remove(place);
+                }
+                Some(now) if found.score < now.score => self.pools[list].rescore(place, now.score),
+                Some(now) => return Some(now),
+            }
+        }
     }
 
     /// The block as a candidate of a list, if it is in it.
@@ -329,38 +322,43 @@ impl Adaptive {
         })
     }
 
-    /// Takes the leaves at these places into the pool, as far as they belong there, in steps that do not depend on one another.
-    fn draw(&mut self, forest: &Forest, pool: &mut Pool, list: usize, places: [u32; BATCH]) {
-        let ids = places.map(|place| self.leaves[list].get(place));
-        let found = ids.map(|id| id.map(|id| (id, self.records[id])));
-        for (id, record) in found.into_iter().flatten() {
-            // The batch may have drawn it twice, so the copy does not tell.
-            if self.records[id].has(POOLED) {
-                continue;
+    /// Offers leaves that are drawn by chance, or all where there are few, in steps that do not depend on one another.
+    fn draw(&mut self, forest: &Forest, list: usize) {
+        let len = self.leaves[list].len();
+        let is_first = self.pools[list].is_empty();
+        let draws = if is_first { DRAWN_FIRST } else { DRAWN };
+        for from in (0..draws.min(len)).step_by(BATCH) {
+            let mut places = [0; BATCH];
+            for (place, next) in places.iter_mut().zip(from..) {
+                *place = if len <= draws {
+                    next
+                } else {
+                    self.chance.below(len)
+                };
             }
-            let (score, depth) = (self.score_of(id, &record), record.life().depth());
-            let left = pool.add(Candidate { score, depth, id });
-            if left == Some(id) {
-                continue; // Most are not written to.
+            let ids = places.map(|place| self.leaves[list].get(place));
+            let found = ids.map(|id| id.map(|id| (id, self.records[id])));
+            for (id, record) in found.into_iter().flatten() {
+                // The batch may have drawn it twice, so the copy does not tell.
+                if !self.records[id].has(POOLED) && self.offer(list, id, record) {
+                    forest.ask(BlockId(id));
+                }
             }
-            self.records[id].set(POOLED, true);
-            if let Some(left) = left {
-                self.records[left].set(POOLED, false);
-            }
-            forest.ask(BlockId(id));
         }
     }
 
-    /// Asks the memory for the leaves that the next draw finds if there are as many then, as there mostly are: for each that goes or gets a
-    /// child another becomes one.
-    fn ask_for_next_draw(&self, list: usize) {
-        let len = self.leaves[list].len();
-        let mut chance = self.chance.clone();
-        for _ in 0..DRAWN {
-            if let Some(id) = self.leaves[list].get(chance.below(len)) {
-                self.records.ask(id);
-            }
+    /// Makes a leaf a candidate of its list, if it is among the lowest; tells whether it is.
+    fn offer(&mut self, list: usize, id: u32, record: Record) -> bool {
+        let (score, depth) = (self.score_of(id, &record), record.life().depth());
+        let left = self.pools[list].add(Candidate { score, depth, id });
+        if left == Some(id) {
+            return false; // Most are not written to.
         }
+        self.records[id].set(POOLED, true);
+        if let Some(left) = left {
+            self.records[left].set(POOLED, false);
+        }
+        true
     }
 
     /// The next block of a path, asked for.

@@ -8,6 +8,9 @@
 /// Candidates kept.
 const POOL: usize = 16;
 
+/// Victims that may follow a draw without another: as many as a run of a chain has behind its last.
+const SPARED_MAX: u32 = 15;
+
 /// The highest place that a number below ranks can name.
 const PLACES: u64 = 0xff;
 
@@ -46,6 +49,9 @@ pub(super) struct Pool {
     request: u32,
     /// Place of the highest of a full pool, while it is known.
     highest: Option<usize>,
+    /// The lowest score after the last draw, and how many more draws that may spare.
+    bar: f32,
+    spared_left: u32,
 }
 
 impl Pool {
@@ -55,6 +61,19 @@ impl Pool {
 
     pub(super) fn is_empty(&self) -> bool {
         self.candidates.is_empty()
+    }
+
+    /// Notes the lowest candidate after a draw.
+    pub(super) fn drew(&mut self, lowest: Option<Candidate>) {
+        self.bar = lowest.map_or(0.0, |lowest| lowest.score);
+        self.spared_left = SPARED_MAX;
+    }
+
+    /// Whether a candidate may go without a draw, which is counted: one that is worth no more than what the last draw found.
+    pub(super) fn spares_a_draw(&mut self, lowest: &Candidate) -> bool {
+        let spares = self.spared_left > 0 && lowest.score <= self.bar;
+        self.spared_left -= u32::from(spares);
+        spares
     }
 
     /// Scores all candidates anew, once a request; those without a score are no longer candidates.

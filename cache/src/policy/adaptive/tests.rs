@@ -168,3 +168,18 @@ fn finds_the_one_leaf_among_blocks_that_were_linked_to_children_afterwards() {
     }
     assert_eq!(scene.policy.victim(&scene.forest, None), Some(scene.ids[0]));
 }
+
+#[test]
+fn nothing_is_drawn_while_a_candidate_is_as_low_as_the_last_draw_found() {
+    let mut scene = Scene::new(200);
+    let dice = |scene: &Scene| scene.policy.chance.clone().next();
+    let mut draws = 0;
+    for _ in 0..64 {
+        let before = dice(&scene);
+        let victim = scene.policy.victim(&scene.forest, None).expect("a leaf");
+        scene.policy.evict(&scene.forest, victim, None);
+        scene.forest.remove(victim);
+        draws += u32::from(dice(&scene) != before);
+    }
+    assert!((4..=8).contains(&draws), "{draws}");
+}
