@@ -31,7 +31,7 @@ kv_cache:
   monitor_memory: true
 
   # Blocks stored smaller. Without loss about 0.86 of the original size can be had in float16; the documented 0.3 takes
-  # use_quantization: true and a service that accepts the error: services.<name>.error_max of 0.2 or more.
+  # use_quantization: true and a service that accepts the error: services.<name>.error_max of 0.3 or more.
   use_compression: true
   compression_ratio: 0.9         # stored bytes over original bytes
   use_quantization: false

@@ -2,7 +2,7 @@
 //! enough: that is asked of every block.
 //!
 //! Trying every rung from the smallest costs several encodings a block, and neighbours mostly end at the same one. So a block
-//! begins where the last one ended, and every so often one rung further down.
+//! begins one rung below where the last one ended: errors grow down the ladder, so where that is too coarse, all below it are.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use ultrakv_cache::{BlockLayout, Codec};
 
 use super::encoding::Encoding;
 
-/// Blocks from one look further down to the next: costs a sixteenth of an encoding, and finds a smaller rung within 16 blocks.
+/// Blocks from one comparison of the two exact rungs to the next: it costs a sixteenth of an encoding.
 const LOOK_EVERY: u32 = 16;
 /// Shapes and wishes remembered. A node has a model or a few, and as many wishes as its services have contracts; what is more begins at the
 /// bottom each time.
@@ -46,11 +46,10 @@ impl Hints {
             Encoding::Raw | Encoding::Late(_) | Encoding::Exact { .. } => {
                 (!looks).then_some(hint.taken)
             }
-            Encoding::Lossy(_) if looks => {
+            Encoding::Lossy(_) => {
                 let mut further = LOSSY.into_iter().filter(|codec| *codec > hint.taken);
                 Some(further.next().unwrap_or(hint.taken))
             }
-            Encoding::Lossy(_) => Some(hint.taken),
         }
     }
 
@@ -81,7 +80,7 @@ mod tests {
     };
 
     #[test]
-    fn a_block_begins_where_the_last_ended_and_now_and_then_one_rung_further_down() {
+    fn a_block_begins_one_rung_below_the_last_and_exact_rungs_are_compared_now_and_then() {
         let lossy = Encoding::Lossy(Quality {
             error_ppm: 10_000,
             coarsest: Codec::Entropy,
@@ -89,14 +88,9 @@ mod tests {
         let mut hints = Hints::default();
         assert_eq!(hints.begin(LAYOUT, lossy), None);
         hints.learn(LAYOUT, lossy, Codec::Int8);
-        let begun: Vec<_> = (0..LOOK_EVERY)
-            .map(|_| hints.begin(LAYOUT, lossy))
-            .collect();
-        let (last, others) = begun.split_last().unwrap();
-        assert!(others.iter().all(|codec| *codec == Some(Codec::Int8)));
-        assert_eq!(*last, Some(Codec::Fp8));
+        assert_eq!(hints.begin(LAYOUT, lossy), Some(Codec::Fp8));
         hints.learn(LAYOUT, lossy, Codec::Planes);
-        assert_eq!(hints.begin(LAYOUT, lossy), Some(Codec::Planes));
+        assert_eq!(hints.begin(LAYOUT, lossy), Some(Codec::Int8));
 
         let exact = Encoding::Exact {
             coarsest: Codec::Planes,

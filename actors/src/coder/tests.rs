@@ -196,6 +196,42 @@ async fn a_stricter_contract_takes_a_finer_rung_and_the_strictest_keeps_every_bi
 }
 
 #[tokio::test]
+async fn a_block_gets_its_smallest_rung_whatever_the_one_before_became() {
+    let encoding = lossy(500_000, Codec::Entropy);
+    let (coder, domain) = (coder(), plain_domain().for_numbers(encoding));
+    let addresses = chain(&domain, 2);
+    for before in [Codec::Planes, Codec::Int8, Codec::Int4] {
+        coder.inner.hints.lock().learn(LAYOUT, encoding, before);
+        let put = block(&addresses[1], Some(addresses[0].key), 3);
+        let coded = coder.encode(&domain, put, deadline(&coder)).await;
+        assert_eq!(coded.header.codec, Codec::Entropy, "after {before}");
+    }
+}
+
+#[tokio::test]
+async fn the_dearer_exact_rung_is_taken_where_it_alone_saves_a_page() {
+    // Single precision in seven pages: the exponent code leaves seven eighths, and planes a little less than six sevenths.
+    let layout = BlockLayout {
+        dtype: Dtype::F32,
+        layers: 7,
+        ..LAYOUT
+    };
+    let count = usize::try_from(layout.payload_bytes(TOKENS).unwrap()).unwrap() / 4;
+    let numbers = numbers(1, count).into_iter();
+    let payload: Bytes = numbers.flat_map(f32::to_le_bytes).collect();
+    let coder = Coder::new(64 << 10, Clock::machine());
+    let domain = plain_domain().for_numbers(EXACT);
+    let address = chain(&domain, 1)[0];
+    let put = BlockPut {
+        header: BlockHeader::seal(layout, TOKENS, &address.key, &payload),
+        payload,
+        ..block(&address, None, 1)
+    };
+    let coded = coder.encode(&domain, put, deadline(&coder)).await;
+    assert_eq!(coded.header.codec, Codec::Planes);
+}
+
+#[tokio::test]
 async fn who_accepts_no_error_gets_no_lossy_block_whatever_lies_under_the_key() {
     let coder = coder();
     let theirs = plain_domain().for_numbers(lossy(200_000, Codec::Int4));

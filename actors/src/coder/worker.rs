@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use ultrakv_cache::codec::{
-    Chooser, DecodeError, Decoder, EncodeError, Encoded, Encoder, Evidence, Frame, FrameError,
-    RawBlock,
+    Chooser, Contract, DecodeError, Decoder, EncodeError, Encoded, Encoder, Evidence, Frame,
+    FrameError, RawBlock,
 };
 use ultrakv_cache::{BlockHeader, BlockKey, BlockKind, Codec};
 
@@ -18,7 +18,8 @@ use crate::shard::LeasedBlock;
 /// Attention sinks (StreamingLLM, arXiv 2309.17453); kept exact by KVQuant (2401.18079).
 const SINK_TOKENS: u16 = 4;
 
-/// The dearer of the two exact rungs must save this share over the cheaper one, in percent: it takes three times as long to decode.
+/// The dearer of the two exact rungs must save a page or this share over the cheaper one, in percent: it takes three times as long to
+/// decode.
 const PLANES_SAVE_PERCENT_MIN: usize = 5;
 
 /// Why a block is stored as it is.
@@ -61,6 +62,13 @@ pub(super) struct Wish {
     /// Where to begin on the ladder, when something is known of blocks like it.
     pub(super) begin: Option<Codec>,
     pub(super) page_bytes: u64,
+}
+
+impl Wish {
+    fn pages(&self, payload: &[u8]) -> u64 {
+        let bytes = u64::try_from(payload.len()).unwrap_or(u64::MAX);
+        bytes.div_ceil(self.page_bytes.max(1))
+    }
 }
 
 /// What became of a block.
@@ -139,13 +147,8 @@ impl Worker {
                 return Coded::as_it_came(put, Reason::Unfit);
             }
         };
-        let pages = |bytes: usize| {
-            u64::try_from(bytes)
-                .unwrap_or(u64::MAX)
-                .div_ceil(wish.page_bytes.max(1))
-        };
         let taken = Some(encoded.codec);
-        if encoded.codec == Codec::Raw || pages(self.coded.len()) >= pages(put.payload.len()) {
+        if encoded.codec == Codec::Raw || wish.pages(&self.coded) >= wish.pages(&put.payload) {
             return Coded {
                 taken,
                 ..Coded::as_it_came(put, Reason::Pages)
@@ -189,7 +192,7 @@ impl Worker {
             .encoder
             .encode(Codec::Planes, &block, &mut self.coded)?;
         let worth = self.cheaper.len() * (100 - PLANES_SAVE_PERCENT_MIN) / 100;
-        if self.coded.len() <= worth {
+        if self.coded.len() <= worth || wish.pages(&self.coded) < wish.pages(&self.cheaper) {
             return Ok((dearer, Reason::Exact));
         }
         std::mem::swap(&mut self.coded, &mut self.cheaper);
@@ -202,10 +205,12 @@ impl Worker {
         quality: Quality,
         put: &BlockPut,
     ) -> Result<(Encoded, Reason), EncodeError> {
-        let mut contract = quality.contract();
-        if let Some(begin) = wish.begin {
-            contract.coarsest = begin.min(quality.coarsest);
-        }
+        let contract = quality.contract();
+        let begin = wish.begin.unwrap_or(contract.coarsest);
+        let nearby = Contract {
+            coarsest: begin.min(contract.coarsest),
+            ..contract
+        };
         let is_first = put.parent.is_none() && put.header.layout.kind != BlockKind::Opaque;
         let block = RawBlock {
             exact_tokens: if is_first { SINK_TOKENS } else { 0 },
@@ -214,10 +219,13 @@ impl Worker {
         // Seeded by the key, so that the same block gets the same probes everywhere.
         let [a, b, c, d, e, f, g, h, ..] = *put.address.key.as_bytes();
         let seed = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-        let (encoded, evidence) = self
-            .chooser
-            .choose(&block, &contract, seed, &mut self.coded)?;
-        let Evidence { bound, .. } = evidence;
+        let mut choose = |contract| self.chooser.choose(&block, contract, seed, &mut self.coded);
+        let mut chosen = choose(&nearby)?;
+        // It bears more than its neighbours did, and perhaps more still.
+        if chosen.0.codec == begin && begin < contract.coarsest {
+            chosen = choose(&contract)?;
+        }
+        let (encoded, Evidence { bound, .. }) = chosen;
         let reason = match encoded.codec.is_exact() {
             true => Reason::Contract,
             false if bound <= contract.output_error_max => Reason::Bound,

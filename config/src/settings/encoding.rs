@@ -122,14 +122,14 @@ impl Rung {
         }
     }
 
-    /// The accepted error, in millionths, at which most blocks reach this rung.
+    /// The accepted error, in millionths, at which nearly all blocks of a trained model reach this rung: `ultrakv lab codecs --built-in`.
     #[must_use]
     pub const fn error_ppm(self) -> u32 {
         match self {
             Self::Exponent | Self::Planes => 0,
-            Self::Int8 => 10_000,
-            Self::Int4 => 200_000,
-            Self::Entropy => 300_000,
+            Self::Int8 => 20_000,
+            Self::Int4 => 300_000,
+            Self::Entropy => 500_000,
         }
     }
 }

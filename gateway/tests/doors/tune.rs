@@ -157,9 +157,9 @@ async fn a_services_strategy_is_ordered_and_given_back() {
 async fn options_are_ordered_with_a_strategy_and_a_refused_order_changes_nothing() {
     let house = House::open(settings()).await;
     let path = "/v1/services/left/strategy";
-    let order = value!({"strategy": "lru", "use_quantization": true, "quantization_bits": 4, "error_max": 0.2, "prefetch_size": 40});
+    let order = value!({"strategy": "lru", "use_quantization": true, "quantization_bits": 4, "error_max": 0.3, "prefetch_size": 40});
     let expected = value!({"service": "left", "strategy": "lru", "is_ordered": true, "stored": "lossy", "coarsest": "int4",
-        "error_max": 0.2, "prefetch_blocks": 40});
+        "error_max": 0.3, "prefetch_blocks": 40});
     assert_eq!(put(&house, path, &order).await, expected);
 
     let (invalid, refused) = ((400, "strategy_option_invalid"), (409, "strategy_refused"));

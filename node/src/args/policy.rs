@@ -80,7 +80,7 @@ fn tokens(text: &str) -> Result<Tokens, String> {
 Examples:
   ultrakv strategy bul                     how the blocks of a service are stored
   ultrakv strategy bul quantized           from now on, on every node, over restarts
-  ultrakv strategy bul lru --quantize --quantization-bits 4 --error-max 0.2
+  ultrakv strategy bul lru --quantize --quantization-bits 4 --error-max 0.3
   ultrakv strategy bul --reset             as each node's settings say again
 
 A strategy also says which of the service's blocks go first; for all others: `ultrakv policy --set`.")]

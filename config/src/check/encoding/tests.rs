@@ -92,17 +92,17 @@ fn the_documented_words_do_what_they_say_under_any_strategy() {
         &[
             ("kv_cache.cache_strategy", "quantized"),
             ("kv_cache.quantization_bits", "4"),
-            ("services.default.error_max", "0.2"),
+            ("services.default.error_max", "0.3"),
         ],
-        lossy(200_000, Rung::Int4),
+        lossy(300_000, Rung::Int4),
     );
     becomes(
         &[
             ("cache.quantize", "true"),
             ("cache.compression_ratio", "0.3"),
-            ("services.default.error_max", "0.25"),
+            ("services.default.error_max", "0.35"),
         ],
-        lossy(250_000, Rung::Int4),
+        lossy(350_000, Rung::Int4),
     );
 }
 
@@ -182,7 +182,7 @@ fn a_ratio_that_no_contract_allows_stops_the_start_and_names_the_best() {
     let stated = [
         ("cache.strategy", "quantized"),
         (ratio, "0.3"),
-        ("services.bul.error_max", "0.2"),
+        ("services.bul.error_max", "0.3"),
     ];
     assert!(settled(&stated).is_ok());
 }
@@ -207,7 +207,7 @@ fn wishes_that_contradict_each_other_stop_the_start() {
     refused(
         &[("cache.quantize", "yes"), ("cache.quantization_bits", "4")],
         "cache.quantization_bits",
-        "int4, which costs attention about 0.2",
+        "int4, which costs attention about 0.3",
     );
 }
 
@@ -298,7 +298,7 @@ fn a_services_own_options_count_before_the_nodes() {
             ("cache.strategy", "quantized"),
             ("cache.quantization_bits", "8"),
             ("services.small.compression_ratio", "0.3"),
-            ("services.small.error_max", "0.2"),
+            ("services.small.error_max", "0.3"),
             ("services.small.prefetch_blocks", "40"),
             ("services.exact.strategy", "lru"),
             ("services.exact.compress", "yes"),
@@ -312,7 +312,7 @@ fn a_services_own_options_count_before_the_nodes() {
         let storage = loaded.settings.storage(service);
         (storage.encoding(), storage.prefetch_blocks())
     };
-    assert_eq!(of("small"), (lossy(200_000, Rung::Int4), 40));
+    assert_eq!(of("small"), (lossy(300_000, Rung::Int4), 40));
     assert_eq!(of("exact"), (exact(Rung::Exponent), 16));
     assert_eq!(of("raw"), (BlockEncoding::Raw, 16));
 }
@@ -373,7 +373,7 @@ fn an_order_is_judged_by_what_it_makes_of_its_own_service() {
     let node = [
         ("cache.quantize", "yes"),
         ("cache.compression_ratio", "0.3"),
-        ("services.a.error_max", "0.2"),
+        ("services.a.error_max", "0.3"),
     ];
     let settings = settled(&node).expect("settings").settings;
     let is_refused = |strategy, said: &[(&str, &str)]| {
