@@ -295,7 +295,7 @@ fn evict(state: &mut ShardState, turn: Turn) -> Relief {
         budget.watermark_high
     };
     let mut relief = Relief::default();
-    if !Excess::above(&usage, &budget, begin).is_none() {
+    if !Excess::above(&usage, &budget, begin).is_none() && state.wants_headroom() {
         // Half-way from the high watermark to the end there is no time left for anything but letting blocks go.
         let urgent = budget.watermark_high.midpoint(1_000);
         let has_time = Excess::above(&usage, &budget, urgent).is_none();

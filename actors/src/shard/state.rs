@@ -52,6 +52,8 @@ pub(crate) struct ShardState {
     pub(super) budget: Budget,
     /// The limits that were last asked for and hold as they are; none while something is in their way.
     settled: Option<Budget>,
+    /// How many blocks had been stored when the limits last came down.
+    stored_when_cut: Option<u64>,
     pub(super) meters: Meters,
     /// The eviction actor is looking at this shard: it need not be told of pressure. Were it told, a shard in which nothing
     /// can go would have it come back at once, for ever.
@@ -94,6 +96,7 @@ impl ShardState {
             }),
             budget,
             settled: Some(budget),
+            stored_when_cut: None,
             meters,
             has_turn: false,
             is_ticking: false,
@@ -351,8 +354,18 @@ impl ShardState {
             unreachable!("{effect:?} says nothing of limits")
         };
         self.settled = (fit == Fit::Whole).then_some(budget);
-        self.budget = self.shard.stats().budget;
+        let stats = self.shard.stats();
+        let tokens = |budget: &Budget| budget.tokens_max.unwrap_or(u64::MAX);
+        if budget.bytes_max < self.budget.bytes_max || tokens(&budget) < tokens(&self.budget) {
+            self.stored_when_cut = Some(stats.stored);
+        }
+        self.budget = stats.budget;
         fit
+    }
+
+    /// Whether room is to be kept free. It is for writers: limits that came down cost no more than they must until one comes.
+    pub(super) fn wants_headroom(&self) -> bool {
+        self.stored_when_cut != Some(self.shard.stats().stored)
     }
 
     /// Takes the policy that was ordered; answers how many blocks it was told of.

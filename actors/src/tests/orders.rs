@@ -58,6 +58,25 @@ async fn limits_follow_orders_under_load_and_are_never_exceeded() {
 }
 
 #[tokio::test]
+async fn lower_limits_cost_no_headroom_until_a_writer_comes() {
+    let rig = Rig::start(plan(64 * BLOCK_BYTES, 1)).await;
+    let chain = rig.chain(1, 30);
+    rig.put_chain(&chain).await;
+    let budget = of_bytes(&rig, 20 * BLOCK_BYTES);
+    rig.cache.set_budget(budget, rig.deadline()).await.unwrap();
+    let turns = || rig.cache.shard(0).unwrap().turns.load(Ordering::SeqCst);
+    let before = turns();
+    rig.until("the eviction actor has looked", |_| turns() > before + 2)
+        .await;
+    assert_eq!(rig.matched(&chain).await, 20);
+    rig.put_chain(&rig.chain(2, 1)).await;
+    rig.until("there is headroom", |report| {
+        report.usage.bytes <= 18 * BLOCK_BYTES
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn what_is_read_goes_when_its_reader_is_done() {
     let rig = Rig::start(plan(32 * BLOCK_BYTES, 1)).await;
     let chain = rig.chain(1, 16);
