@@ -1,4 +1,6 @@
-//! Responsible for the names of the two forms in which figures are printed. It must never know a figure.
+//! Responsible for the names of the forms in which figures are printed and drawn. It must never know a figure.
+
+use std::path::PathBuf;
 
 use clap::ValueEnum;
 
@@ -10,4 +12,15 @@ pub enum Form {
     Table,
     /// For programs: one object.
     Json,
+}
+
+/// The file of a picture as it is typed: one whose ending promises another format would open nowhere.
+pub(crate) fn svg_file(typed: &str) -> Result<PathBuf, &'static str> {
+    let path = PathBuf::from(typed);
+    match path.extension() {
+        Some(ending) if !ending.eq_ignore_ascii_case("svg") => {
+            Err("pictures are SVG: end it in .svg")
+        }
+        _ => Ok(path),
+    }
 }

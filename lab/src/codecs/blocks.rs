@@ -261,6 +261,16 @@ pub fn decode(decoder: &mut Decoder, stored: &Stored, plain: &mut [u8]) {
         .expect("a payload of ours");
 }
 
+/// Makes the keys and values of a sample numbers that an element type holds.
+pub(super) fn round(dtype: Dtype, sample: &mut Sample) {
+    let mut bytes = Vec::new();
+    for number in sample.keys.iter_mut().chain(&mut sample.values) {
+        bytes.clear();
+        store(dtype, *number, &mut bytes);
+        *number = load(dtype, &bytes);
+    }
+}
+
 fn store(dtype: Dtype, number: f32, out: &mut Vec<u8>) {
     match dtype {
         Dtype::Bf16 => out.extend_from_slice(&bf16::from_f32(number).to_le_bytes()),

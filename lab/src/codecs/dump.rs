@@ -3,8 +3,7 @@
 //! # Shape
 //! One safetensors-like file would bring a parser; three raw ones need none. A folder with `keys.bin`, `values.bin` and `queries.bin`: `f32`
 //! little-endian, `[head][token][dim]`, `[head][token][dim]` and `[head][query][dim]`, rotary positions applied; and
-//! `shape.json`: `{"heads": 8, "tokens": 2048, "dims": 128, "queries": 256}`. Keys and values are to be numbers that the measured element
-//! type holds.
+//! `shape.json`: `{"heads": 8, "tokens": 2048, "dims": 128, "queries": 256}`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,9 +12,6 @@ use serde::Deserialize;
 use thiserror::Error;
 
 use super::profile::{Sample, SampleShape};
-
-/// Numbers that a file may hold: 4 GiB.
-const NUMBERS_MAX: usize = 1 << 30;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -46,22 +42,15 @@ pub fn read(folder: &Path) -> Result<Sample, DumpError> {
         dims,
         queries,
     } = written;
-    let count = |rows: usize| {
-        heads
-            .checked_mul(rows)?
-            .checked_mul(dims)
-            .filter(|count| (1..=NUMBERS_MAX).contains(count))
+    let shape = SampleShape {
+        heads,
+        tokens,
+        dims,
+        queries,
     };
-    let (Some(own), Some(asked)) = (count(tokens), count(queries)) else {
-        return Err(DumpError::Size { path });
-    };
+    let (own, asked) = shape.numbers().ok_or(DumpError::Size { path })?;
     Ok(Sample {
-        shape: SampleShape {
-            heads,
-            tokens,
-            dims,
-            queries,
-        },
+        shape,
         keys: numbers(&folder.join("keys.bin"), own)?,
         values: numbers(&folder.join("values.bin"), own)?,
         queries: numbers(&folder.join("queries.bin"), asked)?,
@@ -108,7 +97,7 @@ pub enum DumpError {
         source: serde_json::Error,
     },
     /// Nothing, or more than fits.
-    #[error("{} asks for no numbers or for more than {NUMBERS_MAX} a file", path.display())]
+    #[error("{} asks for no numbers or for more than {} a file", path.display(), SampleShape::NUMBERS_MAX)]
     Size {
         /// The file.
         path: PathBuf,

@@ -16,7 +16,9 @@ use super::text::TextError;
 #[non_exhaustive]
 pub enum CodecsError {
     /// Counts that make no sample.
-    #[error("heads, tokens, queries and block tokens must not be 0, dimensions a multiple of 4")]
+    #[error(
+        "heads, tokens, queries and block tokens must be neither 0 nor too many, dimensions a multiple of 4"
+    )]
     Shape,
     /// More than a block's layout holds.
     #[error(transparent)]
@@ -68,7 +70,7 @@ impl CodecsError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Shape | Self::Blocks(_) => {
-                "heads and dimensions are at most 65 535, tokens at most 4 billion"
+                "heads and dimensions are at most 65 535, heads x tokens x dimensions at most a billion"
             }
             Self::Dump(error) => error.hint(),
             Self::Text(error) => error.hint(),

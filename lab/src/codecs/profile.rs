@@ -80,6 +80,21 @@ pub struct SampleShape {
     pub queries: usize,
 }
 
+impl SampleShape {
+    /// Numbers that keys, values or queries may be: 4 GiB.
+    pub const NUMBERS_MAX: usize = 1 << 30;
+
+    /// How many numbers its keys are, as its values, and how many its queries; nothing where that is none or too many.
+    #[must_use]
+    pub fn numbers(self) -> Option<(usize, usize)> {
+        let count = |rows: usize| {
+            let count = self.heads.checked_mul(rows)?.checked_mul(self.dims)?;
+            (1..=Self::NUMBERS_MAX).contains(&count).then_some(count)
+        };
+        count(self.tokens).zip(count(self.queries))
+    }
+}
+
 /// Keys, values and queries: of one layer, or of a model, whose layers' heads follow one another. Those made from a seed are numbers
 /// that bf16 holds.
 pub struct Sample {

@@ -9,7 +9,7 @@ use ultrakv_cache::codec::{Contract, Isa};
 use ultrakv_cache::{Codec, Dtype};
 use ultrakv_model::{Engine, EngineOptions, ModelSource};
 
-use super::blocks::{Blocks, ReadBack};
+use super::blocks::{Blocks, ReadBack, round};
 use super::error::CodecsError;
 use super::profile::{Profile, Sample, SampleShape};
 use super::reading::{ReadLimits, Reading};
@@ -76,8 +76,8 @@ pub struct CodecsArgs {
     /// Seed of the synthetic samples and of the contracts' probes.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Errors of the attention output to accept as contracts, in percent; none checks no contract.
-    #[arg(long, value_delimiter = ',', default_value = "1,5,15,25")]
+    /// Errors of the attention output to accept as contracts, in percent.
+    #[arg(long, value_delimiter = ',', default_value = "1,5,15,25", value_parser = percent_of)]
     pub contract: Vec<f32>,
     /// Rounds of the speed measurement; 0 measures none.
     #[arg(long, default_value_t = 25)]
@@ -89,7 +89,7 @@ pub struct CodecsArgs {
     #[arg(short = 'o', long, alias = "output", value_enum, default_value_t)]
     pub format: Form,
     /// Draws error against size into this SVG file.
-    #[arg(long)]
+    #[arg(long, value_name = "FILE", value_parser = crate::form::svg_file)]
     pub picture: Option<PathBuf>,
 }
 
@@ -124,6 +124,12 @@ fn codec_of(name: &str) -> Result<Codec, String> {
     })
 }
 
+fn percent_of(typed: &str) -> Result<f32, &'static str> {
+    let percent = typed.parse().ok();
+    let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
+    percent.ok_or("write a number from 0 to 100")
+}
+
 /// Measures what is asked for and answers the text to print. `progress` is told what comes next.
 ///
 /// # Errors
@@ -135,10 +141,7 @@ pub fn run(args: &CodecsArgs, progress: &mut dyn FnMut(&str)) -> Result<String, 
         dims: args.dims,
         queries: args.queries,
     };
-    if [shape.heads, shape.tokens, shape.queries, args.block_tokens].contains(&0)
-        || shape.dims < 4
-        || !shape.dims.is_multiple_of(4)
-    {
+    if shape.numbers().is_none() || args.block_tokens == 0 || !shape.dims.is_multiple_of(4) {
         return Err(CodecsError::Shape);
     }
     let codecs = match args.codec.as_slice() {
@@ -263,7 +266,10 @@ fn samples(
 ) -> Result<Vec<(String, Sample)>, CodecsError> {
     let mut samples = Vec::new();
     for folder in &args.dump {
-        samples.push((folder.display().to_string(), dump::read(folder)?));
+        let mut sample = dump::read(folder)?;
+        // What the element type itself loses is no codec's doing.
+        round(args.dtype.dtype(), &mut sample);
+        samples.push((folder.display().to_string(), sample));
     }
     if samples.is_empty() {
         let profiles = match args.profile.as_slice() {
@@ -406,7 +412,15 @@ mod tests {
         );
         fs::remove_file(&path).expect("the picture goes");
         assert!(matches!(told("--dims 31"), Err(CodecsError::Shape)));
-        for nonsense in [["--codec", "mp3"], ["--text", "a"], ["--text-tokens", "9"]] {
+        let endless = told("--tokens 99999999999");
+        assert!(matches!(endless, Err(CodecsError::Shape)));
+        for nonsense in [
+            ["--codec", "mp3"],
+            ["--text", "a"],
+            ["--text-tokens", "9"],
+            ["--contract", "NaN"],
+            ["--picture", "ladder.png"],
+        ] {
             assert!(Line::try_parse_from(["lab", nonsense[0], nonsense[1]]).is_err());
         }
     }

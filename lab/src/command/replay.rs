@@ -67,7 +67,7 @@ pub struct ReplayArgs {
     #[arg(short = 'o', long, alias = "output", value_enum, default_value_t)]
     pub format: Form,
     /// Draw hits over room, a curve a policy, into this SVG file; needs two capacities.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::form::svg_file)]
     pub picture: Option<PathBuf>,
 }
 
@@ -76,7 +76,7 @@ pub struct ReplayArgs {
 pub enum TraceForm {
     /// JSON lines with `timestamp` and `hash_ids`; 512 tokens a block.
     Mooncake,
-    /// libCacheSim's CSV with a header: `time,obj_id,obj_size`.
+    /// libCacheSim's CSV with a header that names the columns `time` and `obj_id`.
     Csv,
     /// Our own: Mooncake's after a line that says how many tokens a block has.
     Ultrakv,

@@ -23,13 +23,17 @@ const LINE_BYTES_MAX: u64 = 16 << 20;
 /// How a trace of ours begins, as it is written here: what it is stands in its first line.
 pub const OURS_BEGINS: &[u8] = b"{\"ultrakv_trace\"";
 
+/// What the columns of a CSV trace are called that say when, and which object: libCacheSim's own name first.
+const TIME_NAMES: [&str; 3] = ["time", "timestamp", "clock_time"];
+const ID_NAMES: [&str; 6] = ["obj_id", "id", "object", "key", "lbn", "lba"];
+
 /// How a trace is written down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// `{"timestamp": ms, "hash_ids": [..], ..}` a line; equal ids mean equal prefixes, a block has 512 tokens.
     Mooncake,
-    /// Columns `time,obj_id,obj_size` with a header; every object is a block without parent. Sizes are not used: one block
-    /// is one block.
+    /// A header that names the columns, `time` and `obj_id` among them; every object is a block without parent. Others, such as
+    /// sizes, are not used: one block is one block.
     CacheSimCsv,
     /// A line `{"ultrakv_trace": 1, "block_tokens": n}`, then Mooncake's lines.
     Ours,
@@ -150,6 +154,7 @@ pub fn read(name: &str, format: Format, mut from: impl BufRead) -> Result<Trace,
     let mut trace = Trace::new(name, MOONCAKE_BLOCK_TOKENS);
     let mut ids = Ids::default();
     let mut text = String::new();
+    let mut columns: Option<Columns> = None;
     for line in 1.. {
         text.clear();
         let got = io::Read::take(&mut from, LINE_BYTES_MAX).read_line(&mut text);
@@ -159,14 +164,13 @@ pub fn read(name: &str, format: Format, mut from: impl BufRead) -> Result<Trace,
         let row = text.trim();
         match format {
             _ if row.is_empty() => {}
-            Format::CacheSimCsv if line == 1 => {
-                if csv_row(row, line).is_ok() {
-                    return Err(malformed(line, "a request where the columns' names belong"));
-                }
-            }
             Format::Ours if line == 1 => trace.block_tokens = header(row)?,
             Format::CacheSimCsv => {
-                let (at_ms, id) = csv_row(row, line)?;
+                let Some(columns) = &columns else {
+                    columns = Some(Columns::named(row, line)?);
+                    continue;
+                };
+                let (at_ms, id) = columns.read(row, line)?;
                 // Flat: an object is a root, whatever was asked for before.
                 let blocks = ids.chain(&mut trace, &[id], line)?;
                 trace.requests.push(Request { at_ms, blocks });
@@ -205,18 +209,44 @@ fn header(row: &str) -> Result<u32, TraceError> {
     Ok(header.block_tokens)
 }
 
-fn csv_row(row: &str, line: usize) -> Result<(u64, u64), TraceError> {
-    let mut columns = row.split(',').map(str::trim);
-    let mut next = |what: &str| {
-        columns
-            .next()
-            .ok_or_else(|| malformed(line, format!("no column {what}")))
-    };
-    let (time, id) = (next("time")?, next("obj_id")?);
-    let time: f64 = time.parse().map_err(|error| malformed(line, error))?;
-    let id = id.parse().map_err(|error| malformed(line, error))?;
-    let at_ms = millis(time * 1_000.0).ok_or_else(|| malformed(line, "a negative time"))?;
-    Ok((at_ms, id))
+/// Where in a row of CSV its time and its object stand.
+struct Columns {
+    time: usize,
+    id: usize,
+}
+
+impl Columns {
+    fn named(header: &str, line: usize) -> Result<Self, TraceError> {
+        // libCacheSim writes a `#` before it, and spreadsheets a byte order mark.
+        let header = header.trim_start_matches(['\u{feff}', '#']);
+        let place = |names: &[&str]| {
+            let of = |name: &&str| cells(header).position(|cell| cell.eq_ignore_ascii_case(name));
+            let lacks = || format!("no column is called {}", names.join(" or "));
+            let found = names.iter().find_map(of);
+            found.ok_or_else(|| malformed(line, lacks()))
+        };
+        Ok(Self {
+            time: place(&TIME_NAMES)?,
+            id: place(&ID_NAMES)?,
+        })
+    }
+
+    /// Milliseconds, and the object.
+    fn read(&self, row: &str, line: usize) -> Result<(u64, u64), TraceError> {
+        let cell = |place: usize| {
+            let lacks = || malformed(line, format!("no column {}", place + 1));
+            cells(row).nth(place).ok_or_else(lacks)
+        };
+        let (time, id) = (cell(self.time)?, cell(self.id)?);
+        let time: f64 = time.parse().map_err(|error| malformed(line, error))?;
+        let id = id.parse().map_err(|error| malformed(line, error))?;
+        let at_ms = millis(time * 1_000.0).ok_or_else(|| malformed(line, "a negative time"))?;
+        Ok((at_ms, id))
+    }
+}
+
+fn cells(row: &str) -> impl Iterator<Item = &str> {
+    row.split(',').map(|cell| cell.trim().trim_matches('"'))
 }
 
 #[expect(
@@ -257,6 +287,22 @@ mod tests {
         assert_eq!((trace.block_tokens, trace.requests.len()), (16, 2));
         let trace = read_str(Format::CacheSimCsv, "time,id,size\n1,5,1\n2.5,5,1\n3,6,1\n").unwrap();
         assert_eq!((trace.unique_blocks(), trace.requests[1].at_ms), (2, 2_500));
+    }
+
+    #[test]
+    fn columns_are_found_by_their_names() {
+        let rows = "1,7,2a,512,40\n1,7,2a,512,41\n1,8,28,512,40\n";
+        for header in [
+            "version,time,op,size,lbn",
+            "\u{feff}# version, \"Timestamp\", key, size, obj_id",
+        ] {
+            let trace = read_str(Format::CacheSimCsv, &format!("{header}\n{rows}")).unwrap();
+            let blocks = trace.requests.iter().flat_map(|request| &request.blocks);
+            assert_eq!(Vec::from_iter(blocks), [&0, &1, &0], "{header}");
+            assert_eq!(trace.requests[2].at_ms, 8_000);
+        }
+        let error = read_str(Format::CacheSimCsv, "time,what\n1,2\n").unwrap_err();
+        assert!(error.to_string().contains("called obj_id"), "{error}");
     }
 
     #[test]

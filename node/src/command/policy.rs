@@ -31,6 +31,9 @@ pub(super) async fn policy(arguments: &PolicyArguments) -> Result<(), Failure> {
             output::data("")?;
             output::print_words(&figures(&told))?;
         }
+        if arguments.next == 0 {
+            return Ok(());
+        }
         let next = next(&told);
         if next.is_empty() {
             return output::data("\nnothing can go: no leaves, or all are held");

@@ -133,7 +133,8 @@ fn stored(told: &Value) -> String {
     };
     let error = told.get("error_max").and_then(Value::as_f64).unwrap_or(0.0);
     let error = if error > 0.0 {
-        format!(", error up to {} %", error * 100.0)
+        // It is kept in millionths.
+        format!(", error up to {} %", (error * 1e6).round() / 1e4)
     } else {
         String::new()
     };
