@@ -81,6 +81,9 @@ pub const CODEC_BLOCKS: &str = "ultrakv_codec_blocks_total";
 pub const CODEC_BYTES: &str = "ultrakv_codec_bytes_total";
 /// Gauge: stored bytes over plain bytes of all blocks that went in since the start.
 pub const CODEC_RATIO: &str = "ultrakv_codec_stored_ratio";
+
+/// The target of the lines, at level `debug`, that tell a request's way from its door to the shards that answer it.
+pub const ROUTE: &str = "ultrakv_route";
 /// Counter: blocks that were coarser than their reader takes.
 pub const CODEC_REFUSED: &str = "ultrakv_codec_refused_total";
 /// Counter: stored blocks that could not be decoded. Labels: `code`.

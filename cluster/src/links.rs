@@ -10,6 +10,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tracing::Instrument as _;
 use ultrakv_actors::Deadline;
+use ultrakv_actors::telemetry::ROUTE;
 
 use crate::NodeId;
 use crate::block::BlockService;
@@ -166,13 +167,13 @@ impl Responder for Desks {
             return self.serve(peer, ask).boxed();
         };
         let span = tracing::debug_span!(
-            "peer_request", %peer, kind = ?ask.kind, request_id = &*origin.request,
+            target: ROUTE, "peer_request", %peer, kind = ?ask.kind, request_id = &*origin.request,
             trace_id = %format_args!("{:032x}", origin.trace),
         );
         let served = async move {
             let answer = self.serve(peer, ask).await;
             let refused = answer.as_ref().err().map(|refused| refused.code.as_str());
-            tracing::debug!(refused, "a peer was answered");
+            tracing::debug!(target: ROUTE, refused, "a peer was answered");
             answer
         };
         trace::within(origin, served).instrument(span).boxed()

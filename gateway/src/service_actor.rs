@@ -13,6 +13,7 @@ use arc_swap::ArcSwap;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use ultrakv_actors::telemetry::ROUTE;
 use ultrakv_config::{Settings, WAIT_MAX_DEFAULT};
 use utoipa::ToSchema;
 
@@ -153,6 +154,8 @@ impl Services {
             return Ok(None);
         };
         let place = Arc::clone(&terms.free).try_acquire_owned();
+        let (admitted, places_free) = (place.is_ok(), terms.free.available_permits());
+        tracing::debug!(target: ROUTE, service, admitted, places_free, "a service is asked");
         place.map(Some).map_err(|_full| terms.places_max)
     }
 

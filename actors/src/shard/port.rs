@@ -11,6 +11,7 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::{oneshot, watch};
+use tracing::{Level, Span};
 use ultrakv_cache::{Budget, LeaseId, PolicyKind};
 
 use super::message::{Ask, ShardMsg};
@@ -21,6 +22,7 @@ use crate::guest::GuestMessage;
 use crate::handle::{Gate, Permit};
 use crate::plan::ShardPlan;
 use crate::telemetry;
+use crate::telemetry::ROUTE;
 use crate::{BootId, RequestError};
 
 /// What an operator may change while the node runs; every life begins with it.
@@ -160,6 +162,10 @@ impl ShardPort {
         let life = self.life()?;
         if deadline.passed(self.clock.now()) {
             return Err(RequestError::Deadline);
+        }
+        // What the node asks by itself is asked within no span.
+        if tracing::enabled!(target: ROUTE, Level::DEBUG) && !Span::current().is_none() {
+            tracing::debug!(target: ROUTE, shard = self.index, "a shard is asked");
         }
         let (reply, answer) = oneshot::channel();
         let ask = Ask {

@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use metrics::{Histogram, counter, histogram};
 use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_actors::telemetry::ROUTE;
 use ultrakv_actors::{Domain, RequestError, telemetry};
 use ultrakv_cache::entry_slot;
 use xxhash_rust::xxh3::xxh3_64;
@@ -318,7 +319,10 @@ impl Inner {
         request: Request,
         deadline: Deadline,
     ) -> Attempt {
-        match word.and_then(|word| word.ownership.owner()) {
+        let owner = word.and_then(|word| word.ownership.owner());
+        let node = owner.map(|owner| tracing::field::display(owner.node));
+        tracing::debug!(target: ROUTE, slot, owner = node, "the owner of a slot is asked");
+        match owner {
             Some(owner) if owner.node == self.me => self.here(slot, request, deadline).await,
             Some(owner) => self.there(slot, owner, &request, deadline).await,
             None => Attempt::Again(Cause::Unserved),

@@ -4,8 +4,8 @@ use super::*;
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 
-/// What has nodes log whom they answer.
-pub(super) const LOG_LEVEL: &str = "log.level=info,ultrakv_cluster::links=debug";
+/// What has nodes log the way of a request.
+pub(super) const LOG_LEVEL: &str = "log.level=info,ultrakv_route=debug";
 
 pub(super) fn the_owner_of_a_slot_logs_the_trace_of_the_request_that_another_node_took(
     cluster: &TestCluster,
@@ -23,4 +23,9 @@ pub(super) fn the_owner_of_a_slot_logs_the_trace_of_the_request_that_another_nod
         line.map(str::to_owned)
     });
     assert!(line.contains("r-traced"), "{line}");
+    eventually("the door's node names the owner", || {
+        let log = cluster.process(0).expect("a node").log();
+        let names = |line: &str| line.contains("the owner of a slot") && line.contains(TRACE);
+        log.lines().any(names).then_some(())
+    });
 }
