@@ -169,13 +169,12 @@ async fn without_an_owner_or_a_tenure_nothing_is_said_to_be_absent() {
     assert_eq!(rig.get(0, b"b").await, Err(EntryError::Unavailable));
     rig.members[0].tenure.set(false);
     for at in 0..2 {
-        let router = &rig.members[at].router;
-        let found = router.get(&rig.domain, b"a", rig.deadline(200)).await;
-        assert_eq!(found, Err(EntryError::Unavailable));
-        let value = Bytes::from_static(b"two");
-        let options = EntryOptions::kept(None);
-        let put = router.put(&rig.domain, b"a", value, options, rig.deadline(200));
-        assert_eq!(put.await, Err(EntryError::Unavailable));
+        // Until the router gives up: an attempt that the caller's deadline cuts short has another error.
+        assert_eq!(rig.get(at, b"a").await, Err(EntryError::Unavailable));
+        assert_eq!(
+            rig.put(at, b"a", b"two").await,
+            Err(EntryError::Unavailable)
+        );
     }
     rig.members[0].tenure.set(true);
     assert_eq!(rig.get(1, b"a").await, Ok(Some(b"one".to_vec())));
