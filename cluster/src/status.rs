@@ -8,7 +8,7 @@ use ultrakv_actors::{ActorState, BootId};
 
 use crate::director::Phase;
 use crate::lane::PeerState;
-use crate::metadata::{Addresses, MemberCapacity, MemberState};
+use crate::metadata::{Addresses, MemberCapacity, MemberState, SlotCounts};
 use crate::raft::RaftStatus;
 use crate::{ClusterHandle, NodeId};
 
@@ -136,15 +136,24 @@ impl Failover {
         promised: false,
         detail: "not promised on fewer than three nodes: what is left of two is no majority",
     };
+    const OF_ONE_COPY: Self = Self {
+        promised: false,
+        detail: "not promised with one copy of a slot: its entries end with the node that has them; undo a drain, add a node or raise \
+                 cluster.copies",
+    };
     const OF_MANY: Self = Self {
         promised: true,
         detail: "a node that is lost is replaced by those that hold its slots in sync",
     };
 
-    const fn of(voters: usize) -> Self {
+    /// Of so many voters, with these slots each.
+    fn of<'a>(voters: usize, counts: impl IntoIterator<Item = &'a SlotCounts>) -> Self {
+        let mut counts = counts.into_iter();
         match voters {
             0..=2 => Self::OF_FEW,
-            _ => Self::OF_MANY,
+            // Every slot is to have as many copies as any other.
+            _ if counts.any(|of_node| of_node.target_following > 0) => Self::OF_MANY,
+            _ => Self::OF_ONE_COPY,
         }
     }
 }
@@ -235,7 +244,7 @@ impl ClusterHandle {
                 .as_ref()
                 .map_or_else(Vec::new, |lanes| lanes.quic.peers()),
             services: services.collect(),
-            failover: Failover::of(raft.voters.len()),
+            failover: Failover::of(raft.voters.len(), counts.values()),
             persistence: if inner.plan.member.is_some() {
                 Persistence::METADATA
             } else {
@@ -378,5 +387,21 @@ const fn word(state: MemberState) -> &'static str {
         MemberState::Draining => "draining",
         MemberState::Down => "down",
         MemberState::Left => "left",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failover_is_promised_with_three_voters_and_a_second_copy() {
+        let of = |target_following| SlotCounts {
+            target_following,
+            ..SlotCounts::default()
+        };
+        assert!(Failover::of(3, &[of(9), of(9), of(0)]).promised);
+        assert!(!Failover::of(3, &[of(0), of(0), of(0)]).promised);
+        assert!(!Failover::of(1, &[of(9), of(9)]).promised);
     }
 }

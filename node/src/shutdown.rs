@@ -116,6 +116,11 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
                 "some slots were not handed over: others serve them once this node's tenure has run out"
             );
         }
+    } else if aside.kept > 0 && cluster.status().members.len() > 1 {
+        tracing::warn!(
+            kept = aside.kept,
+            "no other member is up to take this node's slots: entries that only it has are lost"
+        );
     }
     // Whoever spreads requests sends them here until it has looked at `/readyz` again.
     notice.await;

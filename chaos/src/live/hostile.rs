@@ -216,6 +216,7 @@ impl Impostors {
 
 /// Whole nodes that ask to join.
 fn processes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
+    let twin = rows.stage.cluster.process(1)?.folder().join("certs");
     for (name, what, certs, expected) in [
         (
             "strange",
@@ -240,6 +241,12 @@ fn processes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
             "a node with another node's certificate",
             &impostors.mixed,
             &["certs_wrong_key"],
+        ),
+        (
+            "twin",
+            "a node with a running member's certificate and key",
+            &twin,
+            &["member_there"],
         ),
         (
             "client",

@@ -171,7 +171,11 @@ impl Directed {
                 let applied = self.consensus.wait_applied(joined.index, deadline).await;
                 applied.map_err(|error| error.to_string())
             }
-            Outcome::Refused(refusal) => Err(format!("{refusal} ({})", refusal.hint())),
+            Outcome::Refused(refusal) => Err(format!(
+                "{}: {refusal} ({})",
+                refusal.code(),
+                refusal.hint()
+            )),
             // Another life of this node came in between; the next try sees it.
             Outcome::Stale(_) => Err("another life of this node was faster".to_owned()),
         }

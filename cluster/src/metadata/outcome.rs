@@ -155,6 +155,9 @@ pub enum Refusal {
     /// A directory batch that cannot be read.
     #[error("the directory batch cannot be read")]
     DirectoryBatch,
+    /// A node that asks to join has a store that another cluster wrote.
+    #[error("this node's data is of another cluster than the one that it asked to join")]
+    OtherCluster,
 }
 
 /// What a bound is on.
@@ -261,6 +264,7 @@ impl Refusal {
             Self::Full { .. } => "metadata_full",
             Self::Field { .. } => "metadata_field",
             Self::DirectoryBatch => "directory_batch",
+            Self::OtherCluster => "other_cluster",
         }
     }
 
@@ -278,7 +282,12 @@ impl Refusal {
                 "run a binary on every member that speaks this version"
             }
             Self::UnknownMember => "let the node join, or name one that the status lists",
-            Self::MemberThere => "start the member that is there, or let it leave first",
+            Self::MemberThere => {
+                "give every node a certificate of its own; one that lost its disk gets in once its former life is down"
+            }
+            Self::OtherCluster => {
+                "empty node.data, or name members of its own cluster in cluster.join"
+            }
             Self::OtherLife => "tell the present life first; what an earlier one asks for is void",
             Self::Transition { .. } => {
                 "look at the member's state in the status and try what follows it"

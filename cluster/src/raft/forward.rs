@@ -38,6 +38,9 @@ enum Ask {
     /// To make a node a member, or to take note of its new life.
     Join {
         about: Box<MemberJoin>,
+        /// The cluster that its store knows, unless that is new.
+        #[serde(default)]
+        known: Option<ClusterId>,
         /// A member already passed it on: it is not passed on again.
         is_passed_on: bool,
     },
@@ -215,11 +218,13 @@ impl Consensus {
                 seed.map(|seed| **seed)
             });
             turn = turn.wrapping_add(1);
+            let known = self.view().cluster();
             let joined = match to {
-                Some(to) if to == self.node() => self.admit(about.clone(), deadline).await,
+                Some(to) if to == self.node() => self.admit(about.clone(), known, deadline).await,
                 Some(to) => {
                     let ask = Ask::Join {
                         about: Box::new(about.clone()),
+                        known,
                         is_passed_on: false,
                     };
                     match self.ask(to, ask, Bytes::new(), deadline).await {
@@ -241,7 +246,12 @@ impl Consensus {
     }
 
     /// The leader's side of a join. Consensus itself learns of the node from the members' table.
-    async fn admit(&self, about: MemberJoin, deadline: Deadline) -> Result<Joined, ControlError> {
+    async fn admit(
+        &self,
+        about: MemberJoin,
+        known: Option<ClusterId>,
+        deadline: Deadline,
+    ) -> Result<Joined, ControlError> {
         self.read_point_here(deadline).await?;
         let view = self.view();
         let cluster = view.cluster().ok_or(ControlError::Unavailable)?;
@@ -249,7 +259,20 @@ impl Consensus {
             .members()
             .present()
             .find(|(node, _)| *node == about.node);
+        let refused = |refusal| Joined {
+            cluster,
+            outcome: Outcome::Refused(refusal),
+            index: self.applied_index(),
+        };
+        // Its log and ours would be taken for one.
+        if known.is_some_and(|known| known != cluster) {
+            return Ok(refused(Refusal::OtherCluster));
+        }
         let command = match former {
+            // Two processes with one certificate would end each other's lives for ever.
+            Some((_, record)) if record.disk != about.disk && record.state.is_alive() => {
+                return Ok(refused(Refusal::MemberThere));
+            }
             Some((_, record)) if record.boot != about.boot => Command::MemberStart(MemberStart {
                 replaces: record.boot,
                 about,
@@ -399,9 +422,11 @@ impl Consensus {
             Ask::Standing => (Reply::Standing(self.own_standing()), Bytes::new()),
             Ask::Join {
                 about,
+                known,
                 is_passed_on,
             } => {
-                let joined = self.pass_join(peer, *about, is_passed_on, deadline).await;
+                let joined = self.pass_join(peer, (*about, known), is_passed_on, deadline);
+                let joined = joined.await;
                 let joined = joined.map(Box::new);
                 (
                     joined.map_or_else(Reply::Failed, Reply::Joined),
@@ -416,7 +441,7 @@ impl Consensus {
     async fn pass_join(
         &self,
         peer: NodeId,
-        about: MemberJoin,
+        (about, known): (MemberJoin, Option<ClusterId>),
         is_passed_on: bool,
         deadline: Deadline,
     ) -> Result<Joined, ControlError> {
@@ -425,10 +450,11 @@ impl Consensus {
             return Err(ControlError::NotLeader { leader: None });
         }
         match self.leader() {
-            Some(leader) if leader == self.node() => self.admit(about, deadline).await,
+            Some(leader) if leader == self.node() => self.admit(about, known, deadline).await,
             Some(leader) if !is_passed_on => {
                 let ask = Ask::Join {
                     about: Box::new(about),
+                    known,
                     is_passed_on: true,
                 };
                 match self.ask(leader, ask, Bytes::new(), deadline).await {

@@ -1,7 +1,8 @@
 //! `ultrakv node`: members that join, drain, leave or are forgotten.
 
 use serde_json::json;
-use ultrakv_cluster::{JoinReport, LayoutReport, NodeId};
+use ultrakv_cluster::metadata::MemberState;
+use ultrakv_cluster::{JoinReport, LayoutReport, NodeId, NodeLayout};
 
 use super::cluster::{begun, client, layout, options, print_layout};
 use crate::args::{NodeCommand, NodeDrainArguments, NodeJoinArguments, Output};
@@ -49,6 +50,7 @@ async fn join(arguments: &NodeJoinArguments) -> Result<(), Failure> {
 async fn drain(arguments: &NodeDrainArguments) -> Result<(), Failure> {
     let client = client(&arguments.reach)?;
     let node = member(&client, arguments.node.as_deref()).await?;
+    let members = layout(&client).await?.nodes;
     let mut body = options(&arguments.job);
     if let Some(fields) = body.as_object_mut() {
         fields.insert("leave".to_owned(), arguments.leave.into());
@@ -56,8 +58,15 @@ async fn drain(arguments: &NodeDrainArguments) -> Result<(), Failure> {
     let answer = client
         .post(&format!("/v1/nodes/{node}/drain"), &body)
         .await?;
-    let format = arguments.reach.output;
-    begun(&client, answer.granted()?, arguments.job.wait, format).await
+    let job = answer.granted()?;
+    let stays = |other: &&NodeLayout| other.node_id != node && other.state == MemberState::Up;
+    if let [last] = Vec::from_iter(members.iter().filter(stays)).as_slice() {
+        output::note(&format!(
+            "warning: {} alone will hold every entry, and all are lost when it stops",
+            last.name
+        ));
+    }
+    begun(&client, job, arguments.job.wait, arguments.reach.output).await
 }
 
 async fn gone(client: &NodeClient, node: NodeId, how: &str, format: Output) -> Result<(), Failure> {
@@ -98,9 +107,6 @@ fn pick(layout: &LayoutReport, asked: Option<&str>) -> Result<NodeId, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use ultrakv_cluster::NodeLayout;
-    use ultrakv_cluster::metadata::MemberState;
-
     use super::*;
 
     #[test]

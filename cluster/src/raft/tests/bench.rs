@@ -376,8 +376,12 @@ impl Bench {
     }
 
     pub(crate) async fn found(&self, node: &Node) {
+        self.found_as(node, ClusterId(7)).await;
+    }
+
+    pub(crate) async fn found_as(&self, node: &Node, cluster: ClusterId) {
         let found = Found {
-            cluster: ClusterId(7),
+            cluster,
             version: 1,
             directory_bytes_max: 64 << 20,
             at_unix_ms: 1,

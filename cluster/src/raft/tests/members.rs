@@ -7,7 +7,7 @@ use bytes::Bytes;
 use openraft::CommittedLeaderId;
 
 use super::bench::{Bench, LONG, id, leader_of, pipe, until};
-use crate::metadata::{Command, DirectoryBatch, MemberState, State};
+use crate::metadata::{ClusterId, Command, DirectoryBatch, MemberState, Outcome, Refusal, State};
 use crate::peer::{Parcel, Refused};
 use crate::raft::SnapshotRules;
 use crate::raft::rpc::{PieceHead, SnapshotHead, pack};
@@ -83,6 +83,10 @@ async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
     assert!(three.consensus.is_pristine());
     let found = three.consensus.id();
     assert!(found.node == lost.node && found.disk != lost.disk);
+    until("its former life is down", || {
+        !one.consensus.view().members().is_alive(id(3))
+    })
+    .await;
     bench.join(&three, 2).await;
     until(
         "it votes under its new id, and the old one is forgotten",
@@ -119,6 +123,23 @@ async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
     for node in [one, two, three] {
         bench.stop(node).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_another_cluster_wrote_is_not_let_in() {
+    let mut bench = Bench::new();
+    let nodes = bench.cluster(3).await;
+    let [one, two, three] = <[Arc<_>; 3]>::try_from(nodes).ok().unwrap();
+    bench.stop(one).await;
+    bench.stop(two).await;
+    until("it knows no leader", || three.consensus.leader().is_none()).await;
+    let founder = bench.start(4).await;
+    bench.found_as(&founder, ClusterId(8)).await;
+    let (via, about) = ([id(4)], bench.about(&three));
+    let joined = three.consensus.join(&via, about, bench.deadline()).await;
+    let refused = Outcome::Refused(Refusal::OtherCluster);
+    assert_eq!(joined.unwrap().outcome, refused);
+    assert!(founder.consensus.view().members().get(id(3)).is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
