@@ -46,6 +46,7 @@ routes:
       capabilities: "{{ result.agent.capabilities }}"
 
   - route: POST /agents/{agent_id}/capabilities/{capability_name}/execute
+    also: ["/{agent_id}/capabilities/{capability_name}/execute"]
     summary: {en: Has an agent do something., es: Hace que un agente haga algo.}
     query:
       agent_id: {required: true, minLength: 1, maxLength: 100, example: marketing_001}
@@ -54,7 +55,7 @@ routes:
       inputs: &inputs
         type: object
         description: {en: What the capability lists., es: Lo que pide la capacidad.}
-        example: {product: Cheese, audience: restaurants}
+        example: {product: Cheese, target_audience: restaurants}
       parameters: &parameters
         type: object
         properties:
@@ -161,13 +162,13 @@ routes:
       progress: "{{ result.progress }}"
 
   - route: POST /workflows/{workflow_id}/pause
-    summary: {en: "Has the last run rest, once its steps at work are done.", es: "Hace descansar la última ejecución, cuando acaben sus pasos en marcha."}
+    summary: {en: "Has its runs rest, once their steps at work are done.", es: "Hace descansar sus ejecuciones, cuando acaben sus pasos en marcha."}
     action: workflow
     with: {do: pause, id: "{{ request.workflow_id }}"}
     answer: *run
 
   - route: POST /workflows/{workflow_id}/resume
-    summary: {en: Has the last run go on., es: Hace seguir la última ejecución.}
+    summary: {en: Has its runs go on., es: Hace seguir sus ejecuciones.}
     action: workflow
     with: {do: resume, id: "{{ request.workflow_id }}"}
     answer: *run
@@ -196,7 +197,7 @@ routes:
             - name: plan
               step_type: task
               agent_type: marketing_001
-              parameters: {capability: campaign_planning, inputs: {product: "{% raw %}{{ product }}{% endraw %}", audience: "{% raw %}{{ audience }}{% endraw %}"}}
+              parameters: {capability: campaign_planning, inputs: {product: "{% raw %}{{ product }}{% endraw %}", target_audience: "{% raw %}{{ audience }}{% endraw %}"}}
               next_steps: [write]
             - name: write
               step_type: document_generation

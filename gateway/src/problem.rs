@@ -8,7 +8,7 @@
 mod chapter;
 mod convert;
 mod documented;
-mod spanish;
+pub(crate) mod spanish;
 
 use std::borrow::Cow;
 

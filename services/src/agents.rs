@@ -4,7 +4,7 @@
 //! ```
 //! use ultrakv_services::agents::{Tongue, agent, prompt};
 //!
-//! let inputs = serde_json::json!({ "product": "Café de altura", "audience": "oficinas", "budget": "2 000 €" });
+//! let inputs = serde_json::json!({ "product": "Café de altura", "target_audience": "oficinas", "budget": "2 000 €" });
 //! let capability = agent("marketing_001").and_then(|agent| agent.capability("campaign_planning")).expect("it is in the catalogue");
 //! let prompt = prompt(capability, inputs.as_object().expect("an object"), Tongue::Spanish)?;
 //! assert!(prompt.text.contains("Café de altura"));

@@ -36,8 +36,9 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-/// Every source of a room that is not a test.
-fn sources(folder: &Path, found: &mut Vec<File>) {
+/// The text of every source in a folder that is not a test.
+fn sources(folder: &Path) -> Vec<String> {
+    let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).expect("a readable folder") {
         let path = entry.expect("a readable entry").path();
         let name = path.file_name().expect("a name").to_string_lossy();
@@ -45,12 +46,12 @@ fn sources(folder: &Path, found: &mut Vec<File>) {
             continue;
         }
         if path.is_dir() {
-            sources(&path, found);
+            found.extend(sources(&path));
         } else if name.ends_with(".rs") {
-            let text = std::fs::read_to_string(&path).expect("a readable source");
-            found.push(syn::parse_file(&text).expect("a source that compiles"));
+            found.push(std::fs::read_to_string(&path).expect("a readable source"));
         }
     }
+    found
 }
 
 fn text(expression: &Expr) -> Option<String> {
@@ -358,10 +359,10 @@ fn read_impl(block: &ItemImpl, types: &mut BTreeMap<String, Typed>) {
 
 /// Every code that a caller can see.
 fn kinds() -> Kinds {
-    let read = |room: &str| {
-        let mut files = Vec::new();
-        sources(&root().join(room).join("src"), &mut files);
-        files
+    let read = |room: &str| -> Vec<File> {
+        let parse = |text: String| syn::parse_file(&text).expect("a source that compiles");
+        let texts = sources(&root().join(room).join("src"));
+        texts.into_iter().map(parse).collect()
     };
     let gateway = read("gateway");
     let mut makers = Makers::default();
@@ -466,13 +467,22 @@ fn the_chapter_on_errors_is_what_the_sources_say() {
 #[test]
 fn every_code_is_told_in_spanish_too() {
     let kinds = kinds();
-    let all: BTreeSet<&str> = kinds.keys().map(String::as_str).collect();
+    let read = |folder: &str| sources(&root().join(folder)).concat();
+    let (gateway, services) = (read("gateway/src"), read("services/src"));
+    // Of faults, those whose code stands where they are made; only operators read why a webhook was not told.
+    let made = gateway.split("Fault::new(").skip(1);
+    let faults = made.filter_map(|made| made.trim_start().strip_prefix('"')?.split('"').next());
+    let faults = faults.filter(|code| !code.starts_with("webhook_"));
+    let all: BTreeSet<&str> = kinds.keys().map(String::as_str).chain(faults).collect();
     let told: BTreeSet<&str> = spanish::codes().collect();
-    let (untold, unused) = (all.difference(&told), told.difference(&all));
+    let untold = Vec::from_iter(all.difference(&told));
+    let mut unused = Vec::from_iter(told.difference(&all));
+    unused.retain(|code| {
+        let quoted = format!("\"{code}\"");
+        !gateway.contains(&quoted) && !services.contains(&quoted)
+    });
     assert!(
-        all == told,
-        "gateway/src/problem/spanish.txt needs a line for {:?}, and none for {:?}",
-        untold.collect::<Vec<_>>(),
-        unused.collect::<Vec<_>>()
+        untold.is_empty() && unused.is_empty(),
+        "gateway/src/problem/spanish.txt needs a line for {untold:?}, and none for {unused:?}",
     );
 }

@@ -1,4 +1,4 @@
-//! What each kind of problem is called in Spanish, and what its caller can do: a line of `spanish.txt` for every code, which the test of
+//! What each kind of problem, and each fault of a task, is called in Spanish, and what its caller can do: a line of `spanish.txt` for every code, which the test of
 //! the chapter on errors holds it to. It must never know how an answer travels.
 //!
 //! A text that ends in a colon goes on with the words that were made for this very request, so that no name and no figure is lost.
@@ -19,7 +19,7 @@ static TEXTS: LazyLock<BTreeMap<&str, [&str; 2]>> = LazyLock::new(|| {
 });
 
 /// Detail and hint of a problem in Spanish; nothing for a code that has no line.
-pub(super) fn said(code: &str, [detail, hint]: [&str; 2]) -> Option<[String; 2]> {
+pub(crate) fn said(code: &str, [detail, hint]: [&str; 2]) -> Option<[String; 2]> {
     let [what, advice] = TEXTS.get(code)?;
     Some([joined(what, detail), joined(advice, hint)])
 }

@@ -159,7 +159,7 @@ fn about(service: &Service, headers: &HeaderMap) -> Json<Value> {
 }
 
 /// Whether the service can work: whether its node can.
-async fn healthy(
+pub(super) async fn healthy(
     service: Arc<Service>,
     State(state): State<AppState>,
 ) -> (StatusCode, Json<Value>) {

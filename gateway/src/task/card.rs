@@ -5,9 +5,11 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use ultrakv_cluster::{Incarnation, NodeId};
+use ultrakv_services::analysis::Tongue;
 
 use super::id::TaskId;
 use crate::edge::trace::OrderedBy;
+use crate::problem::spanish;
 
 /// Where a task stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +74,19 @@ impl Fault {
             hint: hint.into(),
             retry_after_s: None,
         }
+    }
+
+    /// The same in the caller's language.
+    #[must_use]
+    pub(crate) fn said_in(mut self, tongue: Tongue) -> Self {
+        if tongue == Tongue::Spanish {
+            let words = [self.detail.as_str(), &self.hint];
+            let said = spanish::said(&self.code, words);
+            if let Some([detail, hint]) = said.or_else(|| spanish::said("task_failed", words)) {
+                (self.detail, self.hint) = (detail, hint);
+            }
+        }
+        self
     }
 }
 

@@ -249,7 +249,7 @@ impl Writer {
             "word_count": answer.text.split_whitespace().count(),
             "excerpt": answer.text.chars().take(EXCERPT_CHARACTERS).collect::<String>(),
             "model": self.processor.model().name,
-            "cache_hit": outcome.cache != CacheUse::None,
+            "cache_hit": outcome.cache == CacheUse::Response,
             "cache": outcome.cache.name(),
             "prompt_tokens": answer.prompt_tokens,
             "completion_tokens": answer.completion_tokens,

@@ -101,6 +101,28 @@ impl Tasks {
         Ok(Found { cards, total })
     }
 
+    /// The tasks of a service and a kind that have not ended.
+    ///
+    /// # Errors
+    /// When the cluster does not answer for its entries.
+    pub async fn unfinished(
+        &self,
+        service: &str,
+        kind: &str,
+        deadline: Deadline,
+    ) -> Result<Vec<Card>, TaskError> {
+        let open = self.inner.records.read::<Board>(board(service), deadline);
+        let open = open.await?.unwrap_or_default();
+        let rows = open.open().filter(|row| row.kind == kind);
+        let read: Vec<_> = rows
+            .map(|row| self.card(service, row.id, deadline))
+            .collect();
+        let cards = join_all(read).await.into_iter();
+        // One may have been deleted at this moment.
+        let cards = cards.filter(|card| !matches!(card, Err(TaskError::Missing)));
+        cards.collect()
+    }
+
     /// How many tasks of a service are open, and what the ended ones came to.
     ///
     /// # Errors

@@ -5,13 +5,15 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinError, JoinSet, spawn_blocking};
 use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
 
@@ -45,16 +47,23 @@ pub struct Order {
 }
 
 /// Runs workflows.
+#[derive(Clone)]
 pub struct Workflows {
     steps: Steps,
     clock: Clock,
+    /// Callers write the expressions, and a turn may take seconds: all runs together get one thread, beside those that answer requests.
+    thread: Arc<Semaphore>,
 }
 
 impl Workflows {
     /// One whose steps are done in this way.
     #[must_use]
-    pub const fn new(steps: Steps, clock: Clock) -> Self {
-        Self { steps, clock }
+    pub fn new(steps: Steps, clock: Clock) -> Self {
+        Self {
+            steps,
+            clock,
+            thread: Arc::new(Semaphore::new(1)),
+        }
     }
 }
 
@@ -68,8 +77,8 @@ impl Work for Workflows {
     }
 
     fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
-        let (steps, clock) = (self.steps.clone(), self.clock.clone());
-        async move { Driver::new(job, steps, clock)?.drive().await }.boxed()
+        let workflows = self.clone();
+        async move { Driver::new(job, workflows)?.drive().await }.boxed()
     }
 }
 
@@ -97,11 +106,17 @@ struct Driver {
     at_work: JoinSet<Finished>,
     attempts: BTreeMap<u64, AbortHandle>,
     clock: Clock,
+    thread: Arc<Semaphore>,
     began: (Now, u64),
 }
 
 impl Driver {
-    fn new(job: Job, steps: Steps, clock: Clock) -> Result<Self, Stop> {
+    fn new(job: Job, workflows: Workflows) -> Result<Self, Stop> {
+        let Workflows {
+            steps,
+            clock,
+            thread,
+        } = workflows;
         let order: Order = job.order()?;
         let (run, first) = match &job.saved {
             None => {
@@ -137,6 +152,7 @@ impl Driver {
             at_work: JoinSet::new(),
             attempts: BTreeMap::new(),
             clock,
+            thread,
         })
     }
 
@@ -169,11 +185,7 @@ impl Driver {
 
     /// Takes events, saves the run, and begins what follows.
     async fn turn(&mut self, events: Vec<Event>) -> Result<(), Stop> {
-        let now_ms = self.now_ms();
-        let mut effects = Vec::new();
-        for event in events {
-            effects.extend(self.run.handle(event, now_ms));
-        }
+        let effects = self.handle(events).await?;
         self.job.progressed(self.run.progress());
         let state = serde_json::to_vec(&self.run).map_err(|error| {
             Fault::new(
@@ -195,6 +207,26 @@ impl Driver {
             }
         }
         Ok(())
+    }
+
+    /// What follows from events.
+    async fn handle(&mut self, events: Vec<Event>) -> Result<Vec<Effect>, Stop> {
+        let thread = Arc::clone(&self.thread).acquire_owned().await;
+        let (mut run, now_ms) = (self.run.clone(), self.now_ms());
+        let handled = spawn_blocking(move || {
+            let effects = events.into_iter().map(|event| run.handle(event, now_ms));
+            let effects = effects.flatten().collect();
+            drop(thread);
+            (run, effects)
+        });
+        let (run, effects) = match handled.await.map_err(JoinError::try_into_panic) {
+            Ok(handled) => handled,
+            // It fails the task, as any panic of its work does.
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            Err(Err(_runtime_stops)) => return Err(Stop::Lost),
+        };
+        self.run = run;
+        Ok(effects)
     }
 
     fn begin(&mut self, start: Start) {

@@ -256,6 +256,10 @@ async fn the_integration_system_tells_of_the_others_and_passes_requests_on() {
         "what had no route was not passed on: {sums}"
     );
 
+    let wanted = json!({"target_system": "bul", "endpoint": "/health"});
+    let (_, routed) = post(&house, service, &gateway("/route"), wanted).await;
+    assert_eq!(routed["response"]["service"], "bul", "{routed}");
+
     let mounted = "/api/v1/content-redundancy/similarity";
     let texts = json!({"text1": "one and the same text", "text2": "one and the same text"});
     let (status, told) = post(&house, service, mounted, texts).await;

@@ -1,7 +1,8 @@
 //! Every route that the original system documents, with its documented body: a list of its own, which knows nothing of what the doors say
 //! of themselves, so that a route that is missing there is missed here.
 //!
-//! Left out is what the original documents twice over and one of which was chosen: BUL's bulk variant, and the gateway's doubled prefix.
+//! Left out is what the original documents twice over and one of which was chosen: BUL's bulk variant, Export IA's second
+//! application, and the gateway's doubled prefix.
 
 use std::collections::BTreeMap;
 
@@ -286,7 +287,7 @@ const GAMMA_APP: &[Route] = &[
 const FILE: &str = r#"{"content": {"title": "Plan", "sections": [{"heading": "Next", "content": "Read."}]}, "output_format": "html"}"#;
 
 const EXECUTE: &str = r#"{"agent_id": "marketing_001", "capability_name": "campaign_planning",
-    "inputs": {"product": "Cheese", "audience": "shops"}, "parameters": {"max_length": 4}}"#;
+    "inputs": {"product": "Cheese", "target_audience": "shops"}, "parameters": {"max_length": 4}}"#;
 
 const WORKFLOW: &str = r#"{"name": "Launch", "description": "A launch", "business_area": "marketing", "variables": {"product": "Cheese"},
     "steps": [{"name": "memo", "step_type": "document_generation", "description": "Writes it down", "agent_type": "marketing_001",
@@ -304,6 +305,11 @@ const BUSINESS_AGENTS: &[Route] = &[
         "business_agents",
         "GET /business-agents/agents/hr_001/capabilities",
         "",
+    ),
+    (
+        "business_agents",
+        "POST /business-agents/marketing_001/capabilities/campaign_planning/execute",
+        r#"{"inputs": {"target_audience": "empresas", "budget": 10000}, "parameters": {"max_length": 4}}"#,
     ),
     (
         "business_agents",

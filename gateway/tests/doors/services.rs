@@ -66,7 +66,8 @@ async fn a_seventh_service_is_a_seventh_file() {
     // Another request reuses what the service's prompts begin with.
     let other = |turn: usize| ask("summer", &format!("a pond {turn}"));
     let reused = |answer: &Value| answer["reused"].as_u64();
-    in_the_end(other, |it| reused(it).is_some_and(|tokens| tokens >= 16)).await;
+    let other = in_the_end(other, |it| reused(it).is_some_and(|tokens| tokens >= 16)).await;
+    assert_eq!(other["cache_hit"], false, "it was written anew");
 
     // A body may repeat what the path says.
     let repeated = house.service("haiku", Method::POST, "/haiku/spring");

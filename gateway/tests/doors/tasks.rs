@@ -108,6 +108,8 @@ async fn bul_writes_documents_through_both_of_its_families() {
     );
     let (_, found) = get(&house, "bul", "/search?q=SHOP%20plan").await;
     assert_eq!(found["total"], 2, "{found}");
+    let (_, found) = get(&house, "bul", "/search?q=prompt_tokens").await;
+    assert_eq!(found["total"], 0, "names of fields are no words: {found}");
     let (_, stats) = get(&house, "bul", "/api/stats").await;
     assert_eq!(
         (
@@ -274,7 +276,7 @@ async fn agents_answer_and_say_what_they_need() {
     let house = house().await;
     let (_, agents) = get(&house, "business_agents", "/business-agents/agents").await;
     assert_eq!(agents["total"], 5);
-    let inputs = json!({"inputs": {"product": "Café", "audience": "oficinas"}, "parameters": {"max_length": 6}});
+    let inputs = json!({"inputs": {"product": "Café", "target_audience": "oficinas"}, "parameters": {"max_length": 6}});
     let path = "/business-agents/agents/marketing_001/capabilities/campaign_planning/execute";
     let (status, done) = post(&house, "business_agents", path, &inputs).await;
     assert_eq!(
@@ -306,7 +308,7 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
         "steps": [
             {"name": "plan", "step_type": "task", "agent_type": "marketing_001", "next_steps": ["both"],
              "parameters": {"capability": "campaign_planning", "max_length": 4,
-                            "inputs": {"product": "{{ product }}", "audience": "shops"}}},
+                            "inputs": {"product": "{{ product }}", "target_audience": "shops"}}},
             {"name": "both", "step_type": "parallel", "parallel_steps": ["memo", "again"], "next_steps": ["choose"]},
             {"name": "memo", "step_type": "document_generation",
              "parameters": {"title": "{{ product }} memo", "document_type": "memo", "format": "txt", "max_length": 4}},
@@ -344,6 +346,9 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
         ("failed", &json!("step_failed")),
         "{done}"
     );
+    let status = house.service("business_agents", Method::GET, &format!("{path}/status"));
+    let (_, said) = crate::house::json(status.header("accept-language", "es")).await;
+    assert!(text(&said["error"], "detail").starts_with("un paso falló"));
     let steps = &done["steps"];
     assert_eq!(
         (&steps["write"]["runs"], &steps["call"]["failures"]),
@@ -359,6 +364,33 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
     assert_eq!((status, &exported["name"]), (200, &json!("Launch")));
     let (status, again) = post(&house, "business_agents", "/workflows/import", &exported).await;
     assert_eq!(status, 201, "{again}");
+}
+
+#[tokio::test]
+async fn pausing_and_deleting_a_workflow_reach_all_of_its_runs() {
+    let (house, service) = (house().await, "business_agents");
+    let definition = json!({"name": "Long", "steps": [
+        {"name": "again", "step_type": "loop", "parallel_steps": ["write"], "parameters": {"max_iterations": 1000}},
+        {"name": "write", "step_type": "document_generation", "parameters": {"title": "Part {{ loop.index }}", "max_length": 4}},
+    ]});
+    let (_, kept) = post(&house, service, "/workflows", &definition).await;
+    let path = format!("/workflows/{}", text(&kept, "workflow_id"));
+    let order =
+        async |what: &str| post(&house, service, &format!("{path}/{what}"), &json!({})).await;
+    let runs = [order("execute").await.1, order("execute").await.1];
+    let all_are = async |status: &str| {
+        for run in &runs {
+            let path = format!("/documents/{}", text(run, "execution_id"));
+            until(&house, service, &path, |run| run["status"] == status).await;
+        }
+    };
+    assert_eq!(order("pause").await.0, 200);
+    all_are("paused").await;
+    assert_eq!(order("resume").await.0, 200);
+    all_are("running").await;
+    let (status, _) = read(|| house.service(service, Method::DELETE, &path)).await;
+    assert_eq!(status, 200);
+    all_are("cancelled").await;
 }
 
 #[tokio::test]

@@ -30,8 +30,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Planifica una campaña: objetivos, canales, calendario y medidas",
                 description_en: "Plans a campaign: goals, channels, calendar, measures",
                 inputs: &[
-                    needed("product", "What is promoted"),
-                    needed("audience", "Whom it is for"),
+                    optional("product", "What is promoted"),
+                    needed("target_audience", "Whom it is for"),
                     optional("budget", "What may be spent"),
                     optional("duration", "How long it runs"),
                     optional("goals", "What it shall reach"),

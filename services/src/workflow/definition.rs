@@ -28,6 +28,7 @@ pub struct Definition {
 
 /// A step as a caller sends it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct StepSource {
     /// Its name, by which others point to it.
     pub name: String,
@@ -100,7 +101,7 @@ impl StepSource {
 
 /// A condition: an expression alone, or with the step that follows where it holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, deny_unknown_fields)]
 pub enum Condition {
     /// An expression.
     Holds(String),

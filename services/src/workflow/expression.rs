@@ -5,6 +5,8 @@
 //! they are given; fuel bounds the steps, and results have a largest size. What is not there is falsy, so that a
 //! condition may ask for what a skipped step would have said.
 
+use std::collections::BTreeMap;
+
 use minijinja::value::Value as Jinja;
 use minijinja::{Environment, UndefinedBehavior, filters, tests};
 use serde_json::{Map, Value};
@@ -15,6 +17,8 @@ pub const EXPRESSION_BYTES_MAX: usize = 1000;
 const FUEL: u64 = 10_000;
 /// Largest result, as JSON, in bytes: outputs and parameters travel with their run.
 pub const RESULT_BYTES_MAX: usize = 64 * 1024;
+/// What parsing a byte of an expression and taking its step are counted as, in bytes that could be copied meanwhile.
+const STEP_BYTES: usize = 1024;
 /// Deepest nesting of an expression or a parameter.
 const DEPTH_MAX: usize = 32;
 
@@ -90,30 +94,63 @@ pub(crate) fn check(expression: &str) -> Result<(), ExpressionError> {
 
 /// Whether all expressions in a parameter parse.
 pub(crate) fn check_all(parameter: &Value) -> Result<(), ExpressionError> {
-    visit(parameter, DEPTH_MAX, &mut |text| {
-        for part in parts(text)? {
-            if let Part::Expression(expression) = part {
-                check(expression)?;
-            }
-        }
-        Ok(())
+    visit(parameter, &mut check)
+}
+
+/// Shows every expression in a parameter.
+fn visit(
+    parameter: &Value,
+    see: &mut impl FnMut(&str) -> Result<(), ExpressionError>,
+) -> Result<(), ExpressionError> {
+    visit_texts(parameter, DEPTH_MAX, &mut |text| {
+        parts(text)?.into_iter().try_for_each(|part| match part {
+            Part::Expression(expression) => see(expression),
+            Part::Text(_) => Ok(()),
+        })
     })
 }
 
-fn visit(
+fn visit_texts(
     value: &Value,
     depth: usize,
     see: &mut impl FnMut(&str) -> Result<(), ExpressionError>,
 ) -> Result<(), ExpressionError> {
     let depth = depth.checked_sub(1).ok_or(ExpressionError::TooDeep)?;
+    let mut within = |inner| visit_texts(inner, depth, see);
     match value {
+        Value::Array(items) => items.iter().try_for_each(&mut within),
+        Value::Object(fields) => fields.values().try_for_each(&mut within),
         Value::String(text) => see(text),
-        Value::Array(items) => items.iter().try_for_each(|item| visit(item, depth, see)),
-        Value::Object(fields) => fields
-            .values()
-            .try_for_each(|field| visit(field, depth, see)),
         _ => Ok(()),
     }
+}
+
+/// The bytes of what expressions can name: each variable, `steps`, and each `steps.NAME`.
+pub(crate) type Sizes = BTreeMap<String, usize>;
+
+/// What evaluating an expression may come to at most, in bytes that are read or written. Fuel counts steps, and knows nothing of how long
+/// the texts are: nearly every byte of an expression may be a step over all that it names, as often as it does.
+pub(crate) fn effort(expression: &str, sizes: &Sizes) -> usize {
+    let is_in_path = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '.');
+    let named = expression.split(|letter| !is_in_path(letter)).map(|path| {
+        let depth = usize::from(path.starts_with("steps."));
+        let end = path.match_indices('.').nth(depth);
+        let name = end.and_then(|(end, _)| path.get(..end)).unwrap_or(path);
+        sizes.get(name).copied().unwrap_or(0)
+    });
+    let bytes = named.fold(STEP_BYTES, usize::saturating_add);
+    expression.len().saturating_mul(bytes)
+}
+
+/// The same of all expressions in a parameter, as far as they can be found.
+pub(crate) fn effort_of_all(parameter: &Value, sizes: &Sizes) -> usize {
+    let mut sum = 0_usize;
+    // What is wrong with it is told by whoever resolves it.
+    let _ = visit(parameter, &mut |expression| {
+        sum = sum.saturating_add(effort(expression, sizes));
+        Ok(())
+    });
+    sum
 }
 
 /// Whether a condition holds.
@@ -194,7 +231,7 @@ pub(crate) fn bounded(value: Value) -> Result<Value, ExpressionError> {
     }
 }
 
-fn json_bytes(value: &Value) -> usize {
+pub(crate) fn json_bytes(value: &Value) -> usize {
     serde_json::to_vec(value).map_or(usize::MAX, |json| json.len())
 }
 
@@ -337,6 +374,22 @@ mod unit {
                 Ok(expected),
                 "{parameter}"
             );
+        }
+    }
+
+    #[test]
+    fn effort_counts_what_is_named_as_often_as_it_is() {
+        let sizes = [("v", 10), ("steps", 700), ("steps.a", 300)];
+        let sizes = sizes.map(|(name, bytes)| (name.to_owned(), bytes)).into();
+        for (expression, bytes) in [
+            ("other", 0),
+            ("v.x+v|upper", 20),
+            ("steps.a.output.text", 300),
+            ("steps['a']", 700),
+            ("steps .a", 700),
+        ] {
+            let expected = expression.len() * (STEP_BYTES + bytes);
+            assert_eq!(effort(expression, &sizes), expected, "{expression}");
         }
     }
 

@@ -119,8 +119,8 @@ pub struct Start {
 /// Why a run failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunError {
-    /// A stable name for programs: `step_failed`, `step_timed_out`, `expression_failed`, `outputs_too_large`, `run_too_long`,
-    /// `run_too_wide`.
+    /// A stable name for programs: `step_failed`, `step_timed_out`, `expression_failed`, `expressions_too_costly`,
+    /// `outputs_too_large`, `run_too_long`, `run_too_wide`.
     pub code: String,
     /// The step.
     pub step: String,
@@ -136,6 +136,9 @@ impl RunError {
             "step_failed" => "see the step's error; raise max_retries if it fails by chance",
             "step_timed_out" => "raise the step's timeout, or give it less to do",
             "expression_failed" => "correct the expression; steps are steps.NAME.output",
+            "expressions_too_costly" => {
+                "use fewer and shorter expressions, or smaller variables and outputs"
+            }
             "outputs_too_large" => "have steps return less: 64 KiB a step, 1 MiB a run",
             "run_too_long" => "lower max_iterations: a run begins at most 5000 steps",
             _ => "nest fewer parallel steps: at most 64 side by side",

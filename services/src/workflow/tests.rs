@@ -608,3 +608,27 @@ fn runs_that_would_grow_without_bound_fail_with_a_code() {
         Some("expression_failed")
     );
 }
+
+#[test]
+fn expressions_that_would_keep_a_core_busy_end_the_run() {
+    let often = (vec!["text|upper".to_owned(); 2_000], "e".repeat(30_000));
+    let doubling = (vec![vec!["text"; 150].join("+")], "e".repeat(200_000));
+    for (conditions, text) in [often, doubling] {
+        let (began, run) = order(json!({"name": "w", "variables": {"text": text}, "steps": [
+            {"name": "again", "step_type": "loop", "parallel_steps": ["call"], "parameters": {"max_iterations": 1000}},
+            {"name": "call", "step_type": "api_call", "conditions": ([conditions, vec!["false".to_owned()]].concat())},
+        ]}));
+        let code = run.error().map(|error| error.code.as_str());
+        assert_eq!((began.len(), code), (0, Some("expressions_too_costly")));
+    }
+}
+
+#[test]
+fn a_misspelt_word_of_a_step_is_refused() {
+    for step in [
+        json!({"name": "a", "step_type": "task", "max_retrys": 0}),
+        json!({"name": "a", "step_type": "condition", "conditions": [{"expression": "true", "next": "a"}]}),
+    ] {
+        assert!(serde_json::from_value::<StepSource>(step).is_err());
+    }
+}

@@ -15,6 +15,9 @@ use super::run::{
 
 /// Longest wait before an attempt, in milliseconds. The first retry waits a second, each further one twice as long.
 const BACKOFF_MS_MAX: u64 = 60_000;
+/// What the expressions between two steps' ends may come to, as [`expression::effort`] counts: some seconds of a core at the very worst,
+/// and a thousand expressions of 32 bytes that each name an output of the largest size.
+const EFFORT_MAX: usize = 1 << 31;
 /// Longest reason kept, in characters.
 const REASON_CHARACTERS_MAX: usize = 500;
 
@@ -24,8 +27,10 @@ pub(super) struct Turn<'r> {
     now_ms: u64,
     effects: Vec<Effect>,
     environment: Environment<'static>,
-    /// What expressions see, but for loops. Outputs change at most once an event, before anything is evaluated.
-    scope: Option<Jinja>,
+    /// What expressions see, but for loops, and how large it is. Outputs change at most once an event, before anything is evaluated.
+    scope: Option<(Jinja, expression::Sizes)>,
+    /// What its expressions have come to.
+    effort: usize,
 }
 
 /// Why a run cannot go on.
@@ -43,6 +48,7 @@ impl<'r> Turn<'r> {
             effects: Vec::new(),
             environment: expression::environment(),
             scope: None,
+            effort: 0,
         }
     }
 
@@ -158,16 +164,15 @@ impl<'r> Turn<'r> {
         else {
             return Ok(());
         };
-        let size = |value: &Value| serde_json::to_vec(value).map_or(usize::MAX, |json| json.len());
         let too_large = |detail: String| Broken {
             code: "outputs_too_large",
             step: step.clone(),
             detail,
         };
         let output = expression::bounded(output).map_err(|error| too_large(error.to_string()))?;
-        self.run.outputs_bytes += size(&output);
+        self.run.outputs_bytes += expression::json_bytes(&output);
         if let Some(before) = self.run.outputs.insert(step.clone(), output) {
-            self.run.outputs_bytes -= size(&before);
+            self.run.outputs_bytes -= expression::json_bytes(&before);
         }
         if self.run.outputs_bytes > OUTPUTS_BYTES_MAX {
             return Err(too_large(format!(

@@ -10,17 +10,8 @@ pub(crate) struct Service {
     body: fn(&str) -> Value,
     /// What stands before and after a task's id where the service tells how far it is; none where it answers at once.
     task: Option<[&'static str; 2]>,
-    cache: Cache,
-}
-
-/// Where an answer tells whether it was found whole.
-enum Cache {
-    /// A truth value.
-    Flag(&'static str),
-    /// An object with the tokens of the prompt, and those that were reused. Of a prompt that is computed the last never is.
-    Tokens(&'static str),
-    /// Nowhere: the service writes its answers anew.
-    Untold,
+    /// Where an answer tells whether it was found whole; none where the service writes its answers anew.
+    cache_hit: Option<&'static str>,
 }
 
 /// A request.
@@ -50,7 +41,7 @@ pub(crate) static SERVICES: [Service; 6] = [
             json!({"target_system": "content_redundancy", "endpoint": "/api/v1/analyze", "method": "POST", "data": data})
         },
         task: None,
-        cache: Cache::Flag("/response/data/cache_hit"),
+        cache_hit: Some("/response/data/cache_hit"),
     },
     Service {
         name: "content_redundancy",
@@ -58,28 +49,28 @@ pub(crate) static SERVICES: [Service; 6] = [
         // Another threshold than it has for what is passed on, so that neither finds what the other was told.
         body: |about| json!({"content": article(about), "threshold": 0.7}),
         task: None,
-        cache: Cache::Flag("/data/cache_hit"),
+        cache_hit: Some("/data/cache_hit"),
     },
     Service {
         name: "bul",
         path: "/query",
         body: |about| json!({"query": about, "business_area": "marketing"}),
         task: Some(["/tasks/", "/status"]),
-        cache: Cache::Tokens("/result"),
+        cache_hit: Some("/result/cache_hit"),
     },
     Service {
         name: "gamma_app",
         path: "/api/v1/content/generate",
         body: |about| json!({"content_type": "blog_post", "topic": about, "length": "short"}),
         task: None,
-        cache: Cache::Tokens("/metadata"),
+        cache_hit: Some("/cache_hit"),
     },
     Service {
         name: "business_agents",
         path: "/business-agents/agents/marketing_001/capabilities/campaign_planning/execute",
-        body: |about| json!({"inputs": {"product": about, "audience": "offices"}}),
+        body: |about| json!({"inputs": {"product": about, "target_audience": "offices"}}),
         task: None,
-        cache: Cache::Tokens(""),
+        cache_hit: Some("/cache_hit"),
     },
     Service {
         name: "export_ia",
@@ -89,7 +80,7 @@ pub(crate) static SERVICES: [Service; 6] = [
             json!({"content": {"title": about, "sections": [section]}, "format": "html"})
         },
         task: Some(["/api/v1/export/", "/status"]),
-        cache: Cache::Untold,
+        cache_hit: None,
     },
 ];
 
@@ -119,15 +110,10 @@ impl Service {
                 }
             }
         }
-        let found = match self.cache {
-            Cache::Untold => return Said::Done(None),
-            Cache::Flag(place) => answer.pointer(place).and_then(Value::as_bool),
-            Cache::Tokens(place) => answer.pointer(place).and_then(|told| {
-                let tokens = |name: &str| told.get(name).and_then(Value::as_u64);
-                Some(tokens("reused_tokens")? == tokens("prompt_tokens")?)
-            }),
+        let Some(place) = self.cache_hit else {
+            return Said::Done(None);
         };
-        match found {
+        match answer.pointer(place).and_then(Value::as_bool) {
             Some(found) => Said::Done(Some(found)),
             None => Said::Odd("an answer told nothing of the cache".to_owned()),
         }

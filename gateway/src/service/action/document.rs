@@ -96,7 +96,7 @@ async fn make(call: Call) -> Result<Reply, Problem> {
         let card = tasks
             .record(service, new, (done, began_ms), call.deadline)
             .await;
-        let mut told = tell::task(&card?, &parameters.words);
+        let mut told = tell::task(&card?, &parameters.words, call.tongue);
         if let Some(told) = told.as_object_mut() {
             told.insert("content".to_owned(), json!(written.text));
         }
@@ -105,7 +105,7 @@ async fn make(call: Call) -> Result<Reply, Problem> {
     let input = serde_json::to_vec(&order).map_err(|_| Problem::internal("order_unwritable"))?;
     new.input = input.into();
     let card = tasks.create(service, new, call.deadline).await?;
-    let mut told = tell::task(&card, &parameters.words);
+    let mut told = tell::task(&card, &parameters.words, call.tongue);
     // A courtesy: how long those before it took. Without an answer there is none.
     let totals = tasks.totals(service, call.deadline).await.ok();
     let mean = totals.and_then(|(_, totals)| totals.busy_ms.checked_div(totals.completed));

@@ -97,7 +97,7 @@ impl Action for Export {
                 .state
                 .tasks
                 .create(&call.caller.service, new, call.deadline);
-            let mut told = tell::task(&created.await?, &parameters.words);
+            let mut told = tell::task(&created.await?, &parameters.words, call.tongue);
             if let Some(told) = told.as_object_mut() {
                 told.insert("template".to_owned(), json!(template.flatten()));
             }

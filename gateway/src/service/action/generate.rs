@@ -56,7 +56,6 @@ impl Action for Generate {
                 "text",
                 "cache_hit",
                 "cache",
-                "cached",
                 "coalesced",
                 "latency_ms",
                 "processing_time",
@@ -164,9 +163,8 @@ fn told(outcome: &ProcessOutcome, processor: &Processor) -> serde_json::Value {
     let answer = &outcome.answer;
     json!({
         "text": answer.text,
-        "cache_hit": outcome.cache != CacheUse::None,
+        "cache_hit": outcome.cache == CacheUse::Response,
         "cache": outcome.cache.name(),
-        "cached": outcome.cache == CacheUse::Response,
         "coalesced": outcome.coalesced,
         "latency_ms": ms(outcome.latency_us),
         "processing_time": seconds(outcome.latency_us),

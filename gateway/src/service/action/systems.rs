@@ -6,6 +6,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use axum::Json;
+use axum::extract::State;
 use axum::http::StatusCode;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
@@ -20,8 +22,10 @@ use crate::forward::Defaults;
 use crate::outbound::Target;
 use crate::problem::Problem;
 use crate::process::seconds;
+use crate::service::door::healthy;
 use crate::service::journal::Passage;
 use crate::service::pass::{Passed, json_of, pass, told};
+use crate::service::prepare::HEALTH;
 use crate::service::tongue::said;
 use crate::service::{Served, Service, Way, lasting};
 
@@ -136,6 +140,16 @@ impl Action for Route {
                 ));
             }
             let service = find(&call, &asked.system, "target_system")?;
+            if method == Method::Get && HEALTH.contains(&&*asked.endpoint) {
+                let health = healthy(Arc::clone(service), State(call.state.clone()));
+                let health = health.map(|(status, Json(told))| (status, told));
+                let passage = (
+                    service.name,
+                    asked.source,
+                    format!("GET {}", asked.endpoint),
+                );
+                return Ok(Reply::Data(noted(&call, passage, health).await));
+            }
             let passed = service.endpoint(method, &asked.endpoint, data)?;
             let what = format!("{} {}", method.name(), passed.way.path());
             Ok(Reply::Data(

@@ -105,7 +105,7 @@ async fn perform(
     let told = match parameters.r#do {
         Do::Read => {
             let card = tasks.card(service, id()?, deadline).await?;
-            let mut told = tell::task(&card, words);
+            let mut told = tell::task(&card, words, call.tongue);
             if parameters.content
                 && let Some(told) = told.as_object_mut()
             {
@@ -125,7 +125,7 @@ async fn perform(
                 Some(card) => card,
                 None => tasks.delete(service, id, deadline).await?,
             };
-            let mut told = tell::task(&card, words);
+            let mut told = tell::task(&card, words, call.tongue);
             if let Some(told) = told.as_object_mut() {
                 told.insert("was_open".to_owned(), json!(was_open));
             }
@@ -176,6 +176,7 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
     let Some(text) = &parameters.search else {
         let found = tasks.list(service, &wanted, call.deadline).await?;
         return Ok(told_page(
+            call,
             &found.cards,
             (found.total, page, limit),
             &parameters.words,
@@ -187,7 +188,14 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
         let found = tasks.list(service, &wanted, call.deadline).await?;
         let is_last = found.cards.len() < wanted.limit;
         let matches = found.cards.into_iter().filter(|card| {
-            let said = lower(&format!("{} {}", card.about, card.result));
+            let asked = card
+                .about
+                .as_object()
+                .into_iter()
+                .flat_map(|about| about.values());
+            let written = ["title", "excerpt"].map(|name| card.result.get(name));
+            let texts = asked.chain(written.into_iter().flatten());
+            let said = lower(&Vec::from_iter(texts.filter_map(Value::as_str)).join(" "));
             words.split_whitespace().all(|word| said.contains(word))
         });
         matching.extend(matches);
@@ -198,15 +206,24 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
     }
     matching.truncate(limit);
     let total = matching.len();
-    Ok(told_page(&matching, (total, 1, limit), &parameters.words))
+    Ok(told_page(
+        call,
+        &matching,
+        (total, 1, limit),
+        &parameters.words,
+    ))
 }
 
 fn told_page(
+    call: &Call,
     cards: &[Card],
     (total, page, limit): (usize, usize, usize),
     words: &tell::Words,
 ) -> Value {
-    let told: Vec<Value> = cards.iter().map(|card| tell::task(card, words)).collect();
+    let told: Vec<Value> = cards
+        .iter()
+        .map(|card| tell::task(card, words, call.tongue))
+        .collect();
     json!({
         "tasks": told,
         "total": total,

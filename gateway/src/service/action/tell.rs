@@ -8,16 +8,17 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use serde_json::{Value, json};
+use ultrakv_services::analysis::Tongue;
 use ultrakv_services::export::Format;
 
 use crate::problem::Problem;
-use crate::task::{Card, FileCard, TaskError, TaskId};
+use crate::task::{Card, Fault, FileCard, TaskError, TaskId};
 
 /// What a service calls the states of its tasks, where it has names of its own: `running: processing`.
 pub(super) type Words = BTreeMap<String, String>;
 
 /// A task.
-pub(super) fn task(card: &Card, words: &Words) -> Value {
+pub(super) fn task(card: &Card, words: &Words, tongue: Tongue) -> Value {
     let status = card.status.name();
     let documents: Vec<Value> = card.files.iter().map(|file| document(card, file)).collect();
     let main = card.files.last();
@@ -40,8 +41,13 @@ pub(super) fn task(card: &Card, words: &Words) -> Value {
         "documents": documents,
         "file_name": main.map(|file| &file.name),
         "file_size": main.map(FileCard::bytes),
-        "error": card.error,
+        "error": error(card, tongue),
     })
+}
+
+/// Why a task failed.
+pub(super) fn error(card: &Card, tongue: Tongue) -> Option<Fault> {
+    card.error.clone().map(|fault| fault.said_in(tongue))
 }
 
 /// A file of a task.

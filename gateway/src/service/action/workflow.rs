@@ -1,5 +1,7 @@
 //! `workflow`: keeps workflows, runs them, and tells how far a run is, step by step.
 
+use std::collections::BTreeSet;
+
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::Deserialize;
@@ -9,7 +11,7 @@ use ultrakv_services::workflow::{Definition, Workflow as Checked};
 
 use super::{Action, Call, Reply, Terms, tell};
 use crate::problem::Problem;
-use crate::task::{Card, NewTask, TaskError, TaskId};
+use crate::task::{Card, Fault, NewTask, TaskError, TaskId};
 use crate::workflow::{Kept, Order, WORKFLOW, check, run_of};
 
 /// Problems of a definition that are told at once.
@@ -32,9 +34,9 @@ enum Do {
     Delete,
     /// Runs one.
     Execute,
-    /// Has its last run rest.
+    /// Has its runs rest.
     Pause,
-    /// Has its last run go on.
+    /// Has its runs go on.
     Resume,
     /// Tells its last run.
     Status,
@@ -80,15 +82,16 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
                 .param(error.path().to_string())
         })?;
     let checked = Checked::new(definition).map_err(|problems| {
-        let told = problems.0.iter().take(PROBLEMS_TOLD_MAX);
-        let details: Vec<&str> = told
-            .clone()
-            .map(|problem| problem.detail.as_str())
-            .collect();
-        let first = told.clone().next();
+        let told = problems.0.iter().take(PROBLEMS_TOLD_MAX).map(|problem| {
+            let kind = problem.kind;
+            Fault::new(kind.code(), &*problem.detail, kind.hint()).said_in(call.tongue)
+        });
+        let told: Vec<Fault> = told.collect();
+        let details: Vec<&str> = told.iter().map(|fault| fault.detail.as_str()).collect();
+        let hint = told.first().map(|fault| fault.hint.clone());
         let problem = Problem::bad_request("workflow_invalid", details.join("; "))
-            .hint(first.map_or("", |problem| problem.kind.hint()));
-        match first.and_then(|problem| problem.step.as_ref()) {
+            .hint(hint.unwrap_or_default());
+        match problems.0.first().and_then(|problem| problem.step.as_ref()) {
             Some(step) => problem.param(format!("steps.{step}")),
             None => problem.param("steps"),
         }
@@ -98,7 +101,7 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
     let definition = checked.definition().clone();
     let shelf = call.state.workflows();
     let added = shelf.add(&call.caller.service, definition, call.deadline);
-    Ok(told(&added.await?, None))
+    Ok(told(call, &added.await?, None))
 }
 
 async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError> {
@@ -110,46 +113,75 @@ async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError
         let wanted = all
             .iter()
             .filter(|kept| area.is_none_or(|area| kept.definition.business_area == area));
-        let all: Vec<Value> = wanted.map(|kept| told(kept, None)).collect();
+        let all: Vec<Value> = wanted.map(|kept| told(call, kept, None)).collect();
         return Ok(json!({ "total": all.len(), "workflows": all }));
     }
     let id = parameters.id.as_deref().and_then(TaskId::parse);
     let kept = shelf
         .get(service, id.ok_or(TaskError::WorkflowMissing)?, deadline)
         .await?;
-    let last_run = || kept.last_run.ok_or(TaskError::Missing);
     match parameters.r#do {
         Do::Execute => execute(call, &kept, parameters.inputs.unwrap_or_default()).await,
         Do::Pause => {
-            let card = tasks.pause(service, last_run()?, deadline).await?;
-            Ok(told(&kept, Some(&card)))
+            let card = for_each_run(call, &kept, |run| tasks.pause(service, run, deadline));
+            Ok(told(call, &kept, Some(&card.await?)))
         }
         Do::Resume => {
-            let card = tasks.resume(service, last_run()?, deadline).await?;
-            Ok(told(&kept, Some(&card)))
+            let card = for_each_run(call, &kept, |run| tasks.resume(service, run, deadline));
+            Ok(told(call, &kept, Some(&card.await?)))
         }
         Do::Delete => {
-            if let Some(run) = kept.last_run {
-                match tasks.cancel(service, run, deadline).await {
-                    Ok(_) | Err(TaskError::Over | TaskError::Missing) => {}
-                    Err(error) => return Err(error),
-                }
-            }
+            cancel_runs(call, &kept).await?;
             shelf.delete(service, kept.id, deadline).await?;
-            Ok(told(&kept, None))
+            // One may have begun in between.
+            cancel_runs(call, &kept).await?;
+            Ok(told(call, &kept, None))
         }
         Do::Status => {
             let card = match kept.last_run {
                 Some(run) => Some(tasks.card(service, run, deadline).await?),
                 None => None,
             };
-            let mut told = told(&kept, card.as_ref());
+            let mut told = told(call, &kept, card.as_ref());
             if let (Some(card), Some(told)) = (&card, told.as_object_mut()) {
                 told.insert("steps".to_owned(), steps(call, card).await?);
             }
             Ok(told)
         }
-        Do::Create | Do::List | Do::Read => Ok(told(&kept, None)),
+        Do::Create | Do::List | Do::Read => Ok(told(call, &kept, None)),
+    }
+}
+
+/// Does something to every run of a workflow that has not ended. Answers the newest to which it could be done, or else why it cannot be done
+/// to the last run.
+async fn for_each_run<F: Future<Output = Result<Card, TaskError>>>(
+    call: &Call,
+    kept: &Kept,
+    change: impl Fn(TaskId) -> F,
+) -> Result<Card, TaskError> {
+    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    let open = tasks.unfinished(service, WORKFLOW, call.deadline).await?;
+    let own = |card: &&Card| card.about.get("workflow_id") == Some(&json!(kept.id));
+    let open = open.iter().filter(own).map(|card| card.id);
+    let runs: BTreeSet<TaskId> = open.chain(kept.last_run).collect();
+    let mut done = Err(TaskError::Missing);
+    for run in runs {
+        match change(run).await {
+            Ok(card) => done = Ok(card),
+            Err(why @ (TaskError::Over | TaskError::NotPaused | TaskError::Missing)) => {
+                done = done.or(Err(why));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    done
+}
+
+async fn cancel_runs(call: &Call, kept: &Kept) -> Result<(), TaskError> {
+    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    match for_each_run(call, kept, |run| tasks.cancel(service, run, call.deadline)).await {
+        Ok(_) | Err(TaskError::Over | TaskError::Missing) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
@@ -174,14 +206,16 @@ async fn execute(call: &Call, kept: &Kept, inputs: Map<String, Value>) -> Result
     };
     let card = tasks.create(service, new, deadline).await?;
     let shelf = call.state.workflows();
-    shelf
-        .note_run(service, (kept.id, card.id), deadline)
-        .await?;
-    Ok(told(kept, Some(&card)))
+    let noted = shelf.note_run(service, (kept.id, card.id), deadline).await;
+    if let Err(TaskError::WorkflowMissing) = noted {
+        // It was deleted meanwhile, and nobody could stop this run any more.
+        cancel_runs(call, kept).await?;
+    }
+    noted.map(|()| told(call, kept, Some(&card)))
 }
 
 /// A workflow and its last run.
-fn told(kept: &Kept, run: Option<&Card>) -> Value {
+fn told(call: &Call, kept: &Kept, run: Option<&Card>) -> Value {
     let status = run.map_or("created", |card| card.status.name());
     json!({
         "workflow_id": kept.id,
@@ -198,7 +232,7 @@ fn told(kept: &Kept, run: Option<&Card>) -> Value {
         "completed_at": run.and_then(|card| card.ended_ms).map(tell::instant),
         "attempt": run.map(|card| card.attempt),
         "node": run.and_then(Card::node),
-        "error": run.and_then(|card| card.error.as_ref()),
+        "error": run.and_then(|card| tell::error(card, call.tongue)),
     })
 }
 

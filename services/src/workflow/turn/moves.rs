@@ -4,10 +4,10 @@ use minijinja::context;
 use minijinja::value::{Serde, Value as Jinja};
 use serde_json::{Map, Value, json};
 
-use super::{Broken, Turn};
+use super::{Broken, EFFORT_MAX, Turn};
 use crate::workflow::check::{StepType, rounds};
 use crate::workflow::definition::{Condition, StepSource};
-use crate::workflow::expression::{self, ExpressionError};
+use crate::workflow::expression::{self, ExpressionError, Sizes, json_bytes};
 use crate::workflow::run::{EXECUTIONS_MAX, Effect, Frame, Run, STRANDS_MAX, Start, Status, Wait};
 
 impl Turn<'_> {
@@ -223,12 +223,10 @@ impl Turn<'_> {
             return Ok(());
         };
         let source = source.clone();
-        let scope = self.scope(id);
-        let parameters = expression::resolve(
-            &self.environment,
-            &Value::Object(source.parameters.clone()),
-            &scope,
-        );
+        let parameters = Value::Object(source.parameters.clone());
+        let effort = |sizes: &_| expression::effort_of_all(&parameters, sizes);
+        let scope = self.scope(id, &source, effort)?;
+        let parameters = expression::resolve(&self.environment, &parameters, &scope);
         let parameters = parameters.map_err(|error| broken(&source, &error))?;
         let ticket = self.run.next_ticket;
         self.run.next_ticket += 1;
@@ -271,18 +269,44 @@ impl Turn<'_> {
         source: &StepSource,
         condition: &Condition,
     ) -> Result<bool, Broken> {
-        let scope = self.scope(id);
+        let effort = |sizes: &_| expression::effort(condition.expression(), sizes);
+        let scope = self.scope(id, source, effort)?;
         let holds = expression::holds(&self.environment, condition.expression(), &scope);
         holds.map_err(|error| broken(source, &error))
     }
 
     /// What expressions of a strand see: the variables by name, `steps.NAME.output`, `workflow`, and `loop.index` of its innermost loop,
     /// which counts from 1 within a round and is the number of rounds done between two.
-    fn scope(&mut self, id: u32) -> Jinja {
+    ///
+    /// It is given for the `effort` that is to be spent on it, as long as the turn has that left.
+    fn scope(
+        &mut self,
+        id: u32,
+        source: &StepSource,
+        effort: impl FnOnce(&Sizes) -> usize,
+    ) -> Result<Jinja, Broken> {
         let run = &*self.run;
-        let base = self.scope.get_or_insert_with(|| base(run)).clone();
-        context! { loop => context! { index => round_of(run, id) }, ..base }
+        let (base, sizes) = self.scope.get_or_insert_with(|| (base(run), sizes(run)));
+        self.effort = self.effort.saturating_add(effort(sizes));
+        if self.effort > EFFORT_MAX {
+            return Err(Broken {
+                code: "expressions_too_costly",
+                step: source.name.clone(),
+                detail: "too many or too long expressions over too large values".to_owned(),
+            });
+        }
+        Ok(context! { loop => context! { index => round_of(run, id) }, ..base.clone() })
     }
+}
+
+fn sizes(run: &Run) -> Sizes {
+    let variables = run.variables.iter();
+    let variables = variables.map(|(name, value)| (name.clone(), json_bytes(value)));
+    let outputs = run.outputs.iter();
+    let outputs = outputs.map(|(step, output)| (format!("steps.{step}"), json_bytes(output)));
+    // Last, so that no variable stands for them.
+    let all = [("steps".to_owned(), run.outputs_bytes)];
+    variables.chain(outputs).chain(all).collect()
 }
 
 fn base(run: &Run) -> Jinja {

@@ -53,7 +53,7 @@ const WRITERS: [Writer; 4] = [
     Writer {
         service: "business_agents",
         path: "/business-agents/agents/marketing_001/capabilities/campaign_planning/execute",
-        body: |about| json!({"inputs": {"product": about, "audience": "offices"}}),
+        body: |about| json!({"inputs": {"product": about, "target_audience": "offices"}}),
         places: ["", ""],
     },
 ];
