@@ -40,6 +40,8 @@ const WAIT_MS_MAX: u64 = 50;
 /// How long the answer to a write is still waited for when its owner holds the slot no more. An owner that gives a slot away
 /// answers first.
 const LATE_MS_MAX: u64 = 50;
+/// So many times as long while its node is not down: on a busy machine its answer may come well behind the news of the slot.
+const LATE_TIMES_ALIVE: u32 = 20;
 
 /// Redirections followed at once; after that there is a wait before each.
 const REDIRECTS_MAX: u32 = 4;
@@ -421,7 +423,12 @@ impl Inner {
     async fn lost(&self, slot: u16, owner: Incarnation) {
         self.replaced(slot, |word| word.in_sync.contains(&owner))
             .await;
-        tokio::time::sleep(Duration::from_millis(LATE_MS_MAX)).await;
+        for _ in 0..LATE_TIMES_ALIVE {
+            tokio::time::sleep(Duration::from_millis(LATE_MS_MAX)).await;
+            if !self.shared.words.roll().alive.contains(&owner.node) {
+                return;
+            }
+        }
     }
 
     /// Waits a moment before a question is asked again: until the slot's record is another one, or longer each time.

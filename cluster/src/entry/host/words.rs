@@ -156,7 +156,7 @@ impl Words {
         }
     }
 
-    pub(super) fn roll(&self) -> Arc<Roll> {
+    pub(in crate::entry) fn roll(&self) -> Arc<Roll> {
         self.roll.load_full()
     }
 
