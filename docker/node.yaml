@@ -39,6 +39,10 @@ services:
       ULTRAKV_NODE__DATA: /var/lib/ultrakv/data
       ULTRAKV_CLUSTER__BIND: 0.0.0.0:7802
       ULTRAKV_CLUSTER__BULK_BIND: 0.0.0.0:7803
+      # Taken from where compose runs, if they are set there: many nodes on few cores want more patient clocks.
+      ULTRAKV_CLUSTER__HEARTBEAT_MS:
+      ULTRAKV_CLUSTER__ELECTION_MS_MIN:
+      ULTRAKV_CLUSTER__ELECTION_MS_MAX:
     volumes:
       - certs:/certs:ro
 

@@ -177,6 +177,12 @@ impl Project {
         command.env("COMPOSE_PROJECT_NAME", &self.name);
         command.env("ULTRAKV_IMAGE", &self.image);
         command.env("ULTRAKV_TOKENS", self.tokens());
+        // Nodes are not optimised here, and consensus cannot go ahead of other threads in a container without rights.
+        command.envs([
+            ("ULTRAKV_CLUSTER__HEARTBEAT_MS", "250"),
+            ("ULTRAKV_CLUSTER__ELECTION_MS_MIN", "800"),
+            ("ULTRAKV_CLUSTER__ELECTION_MS_MAX", "2000"),
+        ]);
         // Port 0 is any free one.
         command.envs([("ULTRAKV_HTTP_PORT", "0"), ("ULTRAKV_ADMIN_PORT", "0")]);
         for node in 1..=NODES_MAX {
