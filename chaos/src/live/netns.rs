@@ -317,7 +317,7 @@ mod tests {
         // What still runs on a host goes with it.
         let mut left = one.command("sh");
         let left = left.args(["-c", "echo; exec sleep 100"]);
-        let mut left = left.stdout(Stdio::piped()).spawn().unwrap();
+        let mut left = left.stdout(process::Stdio::piped()).spawn().unwrap();
         // It is on its host once it speaks.
         std::io::Read::read_exact(left.stdout.as_mut().unwrap(), &mut [0]).unwrap();
         let names: Vec<String> = network
