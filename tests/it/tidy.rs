@@ -68,7 +68,13 @@ struct Pure {
 const PURE: &[Pure] = &[
     Pure {
         room: "cache",
-        dependencies: &["blake3", "xxhash-rust", "thiserror", "zstd-safe"],
+        dependencies: &[
+            "blake3",
+            "thiserror",
+            "twox-hash",
+            "xxhash-rust",
+            "zstd-safe",
+        ],
         banned: &["std::io"],
     },
     Pure {
