@@ -194,10 +194,15 @@ impl Engine {
     /// `[state][vocab]`, for states that are `[state][hidden]`.
     ///
     /// # Errors
-    /// [`ComputeError::Tensors`] if the numbers are not whole states, or the tensor library fails.
+    /// [`ComputeError::Tensors`] if the numbers are not whole states.
     pub fn logits(&self, states: &[f32]) -> Result<Vec<f32>, ComputeError> {
         let shared = &self.shared;
-        Ok(shared.pool.install(|| shared.decoder.logits(states))?)
+        let (count, hidden) = (states.len(), shared.info.hidden);
+        if !count.is_multiple_of(hidden) {
+            let why = format!("{count} numbers do not divide into states of {hidden}");
+            return Err(ComputeError::Tensors(why.into()));
+        }
+        Ok(shared.pool.install(|| shared.decoder.logits(states)))
     }
 
     /// Are all tokens in the vocabulary?

@@ -195,11 +195,11 @@ impl Generation {
     /// as far as the prompt goes. Once it is done, further calls do nothing.
     ///
     /// # Errors
-    /// [`ComputeError`] if the tensor library fails; the generation is of no more use then.
+    /// None with the CPU decoder.
     pub fn prefill(&mut self) -> Result<PrefillStep, ComputeError> {
         let rows = self.chunk_tokens();
         if rows > 0 {
-            self.compute(self.filled + rows, self.prompt_tokens)?;
+            self.compute(self.filled + rows, self.prompt_tokens);
         }
         if self.filled < self.prompt_tokens {
             return Ok(PrefillStep::Chunk {
@@ -215,7 +215,7 @@ impl Generation {
     /// For those who measure how well a text is predicted. It costs a little more: no token is spared the last layer.
     ///
     /// # Errors
-    /// [`ComputeError`] if the tensor library fails; the generation is of no more use then.
+    /// None with the CPU decoder.
     pub fn read(&mut self) -> Result<Option<ReadTokens>, ComputeError> {
         let rows = self.chunk_tokens();
         if rows == 0 {
@@ -227,7 +227,7 @@ impl Generation {
         let tokens = self.tokens.get(first..end).unwrap_or_default();
         let read = shared
             .pool
-            .install(|| shared.decoder.read(kv, tokens, first))?;
+            .install(|| shared.decoder.read(kv, tokens, first));
         self.filled = end;
         if end == self.prompt_tokens {
             let last = read.states.len() / rows * (rows - 1);
@@ -254,25 +254,24 @@ impl Generation {
     }
 
     /// Computes keys and values up to `end`, with logits if that is `last`.
-    fn compute(&mut self, end: usize, last: usize) -> Result<(), ComputeError> {
+    fn compute(&mut self, end: usize, last: usize) {
         let shared = &self.engine.shared;
         let (kv, first) = (&mut self.kv, self.filled);
         let tokens = self.tokens.get(first..end).unwrap_or_default();
         let logits = shared
             .pool
-            .install(|| shared.decoder.forward(kv, tokens, first, end == last))?;
+            .install(|| shared.decoder.forward(kv, tokens, first, end == last));
         self.filled = end;
         if let Some(logits) = logits {
             self.logits = logits;
         }
-        Ok(())
     }
 
     /// Chooses the next token.
     ///
     /// # Errors
     /// [`ComputeError::NotReady`] before the prompt is computed, [`ComputeError::Finished`] after the
-    /// answer's end, [`ComputeError::Tensors`] if the tensor library fails.
+    /// answer's end, [`ComputeError::NoToken`] or [`ComputeError::Text`] if no token or no text can be made.
     pub fn step(&mut self) -> Result<Step, ComputeError> {
         if self.finish.is_some() {
             return Err(ComputeError::Finished);
@@ -283,7 +282,7 @@ impl Generation {
         if self.filled < self.tokens.len() {
             // The token of the step before. Computed only now, so that an answer's last token, which
             // nothing follows, is never computed.
-            self.compute(self.tokens.len(), self.tokens.len())?;
+            self.compute(self.tokens.len(), self.tokens.len());
         }
         let token = self
             .sampler

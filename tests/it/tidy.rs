@@ -47,8 +47,6 @@ const HOMES: &[(&str, &[&str])] = &[
     ("axum", &["gateway"]),
     ("hyper", &["gateway"]),
     ("utoipa", &["gateway"]),
-    ("candle-core", &["model"]),
-    ("candle-nn", &["model"]),
     ("tokenizers", &["model"]),
     ("krilla", &["services"]),
     ("pulldown-cmark", &["services"]),

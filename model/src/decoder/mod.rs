@@ -11,20 +11,17 @@ mod weights;
 pub(crate) use kv::{KvBlocks, KvGeometry};
 pub(crate) use weights::WeightSource;
 
-use candle_core::{Device, Result, Tensor};
-use candle_nn::ops::rms_norm;
-use candle_nn::rotary_emb::rope_thd;
-
 use crate::config::{DecoderConfig, Rope};
-use ops::{Attention, Gate, Linear};
+use crate::kernel::{PackedMatrix, gate};
+use ops::{Attention, add, rms_norm, rotate};
 
 /// A decoder with its weights.
 pub(crate) struct Decoder {
     config: DecoderConfig,
-    embedding: Tensor,
+    embedding: Vec<f32>,
     layers: Vec<Layer>,
-    norm: Tensor,
-    head: Linear,
+    norm: Vec<f32>,
+    head: PackedMatrix,
     frequencies: Vec<f32>,
     attention_factor: f32,
     parameters: u64,
@@ -32,28 +29,27 @@ pub(crate) struct Decoder {
 
 /// One decoder layer.
 struct Layer {
-    attention_norm: Tensor,
+    attention_norm: Vec<f32>,
     /// Query, key and value projections, one under the other.
-    qkv: Linear,
-    query_norm: Option<Tensor>,
-    key_norm: Option<Tensor>,
-    output: Linear,
-    mlp_norm: Tensor,
+    qkv: PackedMatrix,
+    query_norm: Option<Vec<f32>>,
+    key_norm: Option<Vec<f32>>,
+    output: PackedMatrix,
+    mlp_norm: Vec<f32>,
     /// Gate and up projections, one under the other.
-    gate_up: Linear,
-    down: Linear,
+    gate_up: PackedMatrix,
+    down: PackedMatrix,
 }
 
 /// Rows on their way through the decoder.
 struct Rows {
     /// Hidden states, `[count, hidden]`.
-    x: Tensor,
+    x: Vec<f32>,
     /// Position of the first.
     first: usize,
-    count: usize,
     /// Cosines and sines of their positions, `[count, head_size / 2]`.
-    cos: Tensor,
-    sin: Tensor,
+    cos: Vec<f32>,
+    sin: Vec<f32>,
 }
 
 /// What came of rows that went through every layer.
@@ -85,130 +81,122 @@ impl Decoder {
         tokens: &[u32],
         first: usize,
         logits: bool,
-    ) -> Result<Option<Vec<f32>>> {
+    ) -> Option<Vec<f32>> {
         kv.grow(first + tokens.len());
-        let mut rows = self.embed(tokens, first)?;
+        let mut rows = self.embed(tokens, first);
         let last = self.layers.len().saturating_sub(1);
         for (index, layer) in self.layers.iter().enumerate() {
-            let mut queries = self.project(layer, index, &rows, kv)?;
+            let mut queries = self.project(layer, index, &rows, kv);
             if index == last {
                 if !logits {
-                    return Ok(None);
+                    return None;
                 }
-                queries = queries.narrow(0, rows.count - 1, 1)?;
-                rows.x = rows.x.narrow(0, rows.count - 1, 1)?;
-                rows.first += rows.count - 1;
+                let skipped = tokens.len() - 1;
+                queries.drain(..skipped * self.config.query_width());
+                rows.x.drain(..skipped * self.config.hidden);
+                rows.first += skipped;
             }
-            rows.x = self.mix(layer, index, &queries, &rows, kv)?;
+            self.mix(layer, index, &queries, &mut rows, kv);
         }
-        self.expected(&rows.x).map(Some)
+        Some(self.logits(&rows.x))
     }
 
-    /// Computes keys and values of `tokens` as [`forward`](Self::forward) does, takes every one of them through all layers, and
-    /// tells what came of each.
-    pub(crate) fn read(&self, kv: &mut KvBlocks, tokens: &[u32], first: usize) -> Result<ReadRows> {
+    /// Computes keys and values of `tokens` as [`forward`](Self::forward) does, but takes every token through all layers and
+    /// returns its hidden state and queries.
+    pub(crate) fn read(&self, kv: &mut KvBlocks, tokens: &[u32], first: usize) -> ReadRows {
         kv.grow(first + tokens.len());
-        let mut rows = self.embed(tokens, first)?;
+        let mut rows = self.embed(tokens, first);
         let mut queries = Vec::with_capacity(self.layers.len());
         for (index, layer) in self.layers.iter().enumerate() {
-            let asked = self.project(layer, index, &rows, kv)?;
-            rows.x = self.mix(layer, index, &asked, &rows, kv)?;
-            queries.push(asked.flatten_all()?.to_vec1()?);
+            let layer_queries = self.project(layer, index, &rows, kv);
+            self.mix(layer, index, &layer_queries, &mut rows, kv);
+            queries.push(layer_queries);
         }
-        Ok(ReadRows {
-            states: rows.x.flatten_all()?.to_vec1()?,
+        ReadRows {
+            states: rows.x,
             queries,
-        })
+        }
     }
 
     /// The logits after each of the last layer's hidden states, `[count, hidden]`: `[count, vocab]`.
-    pub(crate) fn logits(&self, states: &[f32]) -> Result<Vec<f32>> {
+    pub(crate) fn logits(&self, states: &[f32]) -> Vec<f32> {
         if states.is_empty() {
-            return Ok(Vec::new());
+            return Vec::new();
         }
-        let whole = ((), self.config.hidden);
-        self.expected(&Tensor::from_slice(states, whole, &Device::Cpu)?)
+        let normed = rms_norm(states, &self.norm, self.config.norm_epsilon);
+        self.head.multiply(&normed)
     }
 
-    /// What may come next after each of these hidden states.
-    fn expected(&self, x: &Tensor) -> Result<Vec<f32>> {
-        let normed = rms_norm(x, &self.norm, self.config.norm_epsilon)?;
-        self.head.forward(&normed)?.flatten_all()?.to_vec1()
-    }
-
-    /// What a layer makes of rows whose keys and values it has stored: their attention, and its MLP.
-    fn mix(
-        &self,
-        layer: &Layer,
-        index: usize,
-        queries: &Tensor,
-        rows: &Rows,
-        kv: &KvBlocks,
-    ) -> Result<Tensor> {
+    /// Adds a layer's attention and MLP to rows whose keys and values are stored.
+    fn mix(&self, layer: &Layer, index: usize, queries: &[f32], rows: &mut Rows, kv: &KvBlocks) {
+        let config = &self.config;
         let attention = Attention {
             kv,
             layer: index,
-            kv_heads: self.config.kv_heads,
+            heads: config.heads,
+            kv_heads: config.kv_heads,
+            head_size: config.head_size,
             first: rows.first,
-            window: self.config.windows.get(index).copied().flatten(),
+            window: config.windows.get(index).copied().flatten(),
         };
-        let mixed = queries.contiguous()?.apply_op1_no_bwd(&attention)?;
-        let x = (&rows.x + layer.output.forward(&mixed)?)?;
-        let normed = rms_norm(&x, &layer.mlp_norm, self.config.norm_epsilon)?;
-        let gated = layer.gate_up.forward(&normed)?.apply_op1_no_bwd(&Gate)?;
-        x + layer.down.forward(&gated)?
+        let mixed = attention.apply(queries);
+        add(&mut rows.x, &layer.output.multiply(&mixed));
+        let normed = rms_norm(&rows.x, &layer.mlp_norm, config.norm_epsilon);
+        let gated = gate(&layer.gate_up.multiply(&normed), config.intermediate);
+        add(&mut rows.x, &layer.down.multiply(&gated));
     }
 
     /// Hidden states of tokens before the first layer.
-    fn embed(&self, tokens: &[u32], first: usize) -> Result<Rows> {
-        let count = tokens.len();
-        let ids = Tensor::from_slice(tokens, count, &Device::Cpu)?;
-        let (cos, sin) = Rope::angles(&self.frequencies, self.attention_factor, first, count);
-        let shape = (count, self.frequencies.len());
-        Ok(Rows {
-            x: self.embedding.index_select(&ids, 0)?,
+    #[expect(
+        clippy::as_conversions,
+        clippy::indexing_slicing,
+        reason = "prompts are checked against the vocabulary, and sampled tokens are indices into it"
+    )]
+    fn embed(&self, tokens: &[u32], first: usize) -> Rows {
+        let hidden = self.config.hidden;
+        let mut x = Vec::with_capacity(tokens.len() * hidden);
+        for token in tokens {
+            x.extend_from_slice(&self.embedding[*token as usize * hidden..][..hidden]);
+        }
+        let (cos, sin) = Rope::angles(
+            &self.frequencies,
+            self.attention_factor,
             first,
-            count,
-            cos: Tensor::from_vec(cos, shape, &Device::Cpu)?,
-            sin: Tensor::from_vec(sin, shape, &Device::Cpu)?,
-        })
+            tokens.len(),
+        );
+        Rows { x, first, cos, sin }
     }
 
     /// Stores a layer's keys and values of the rows and returns their rotated queries,
     /// `[count, heads, head_size]`.
-    fn project(
-        &self,
-        layer: &Layer,
-        index: usize,
-        rows: &Rows,
-        kv: &mut KvBlocks,
-    ) -> Result<Tensor> {
+    fn project(&self, layer: &Layer, index: usize, rows: &Rows, kv: &mut KvBlocks) -> Vec<f32> {
         let config = &self.config;
-        let normed = rms_norm(&rows.x, &layer.attention_norm, config.norm_epsilon)?;
-        let qkv = layer.qkv.forward(&normed)?;
-        let heads = |at: usize, heads: usize| {
-            qkv.narrow(1, at, heads * config.head_size)?
-                .contiguous()?
-                .reshape((1, rows.count, heads, config.head_size))
+        let normed = rms_norm(&rows.x, &layer.attention_norm, config.norm_epsilon);
+        let qkv = layer.qkv.multiply(&normed);
+        let (query_width, key_width) = (config.query_width(), config.key_width());
+        let columns = |at: usize, width: usize| {
+            let rows = qkv.chunks_exact(query_width + 2 * key_width);
+            let parts: Vec<&[f32]> = rows.filter_map(|row| row.get(at..at + width)).collect();
+            parts.concat()
         };
-        let rotated = |x: Tensor, norm: &Option<Tensor>| {
-            let x = match norm {
-                Some(weight) => rms_norm(&x, weight, config.norm_epsilon)?,
-                None => x,
-            };
-            rope_thd(&x, &rows.cos, &rows.sin)?.squeeze(0)
+        let rotated = |at: usize, width: usize, norm: Option<&[f32]>| {
+            let mut x = columns(at, width);
+            if let Some(weight) = norm {
+                x = rms_norm(&x, weight, config.norm_epsilon);
+            }
+            let pairs = self.frequencies.len();
+            let angles = rows
+                .cos
+                .chunks_exact(pairs)
+                .zip(rows.sin.chunks_exact(pairs));
+            for (heads, (cos, sin)) in x.chunks_exact_mut(width).zip(angles) {
+                rotate(heads, cos, sin);
+            }
+            x
         };
-        let queries = rotated(heads(0, config.heads)?, &layer.query_norm)?;
-        let keys = rotated(
-            heads(config.query_width(), config.kv_heads)?,
-            &layer.key_norm,
-        )?;
-        let values = heads(config.query_width() + config.key_width(), config.kv_heads)?;
-        let (keys, values) = (
-            keys.flatten_all()?.to_vec1::<f32>()?,
-            values.flatten_all()?.to_vec1::<f32>()?,
-        );
+        let keys = rotated(query_width, key_width, layer.key_norm.as_deref());
+        let values = columns(query_width + key_width, key_width);
         kv.write(index, rows.first, &keys, &values);
-        Ok(queries)
+        rotated(0, query_width, layer.query_norm.as_deref())
     }
 }

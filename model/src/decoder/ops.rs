@@ -1,76 +1,68 @@
-//! Our kernels as operations on candle tensors, so that the decoder reads as one graph.
+//! The decoder's operations on rows of `f32`, other than matrix products: attention, RMSNorm and RoPE.
 //!
-//! Responsible for checking types and shapes at the seam. Must never compute anything itself.
+//! Each output row depends on its own input row only, with one order of operations for any number of rows. A change to
+//! that order changes cached keys and values, and needs a new `ARITHMETIC` name in `engine.rs`.
 
-use candle_core::{CpuStorage, CustomOp1, Layout, Result, Shape, Tensor, bail};
 use rayon::prelude::*;
 
 use super::kv::KvBlocks;
-use crate::kernel::{PackedMatrix, Query, attend, gate, isa::Isa};
+use crate::kernel::{Query, attend, isa::Isa};
 
-/// Rows times a packed matrix: `[rows, inputs]` to `[rows, outputs]`.
-pub(crate) struct Linear(pub(crate) PackedMatrix);
+/// The fewest numbers that are worth a task on another thread.
+const TASK_NUMBERS_MIN: usize = 1 << 13;
 
-impl Linear {
-    /// Applies the matrix.
-    pub(crate) fn forward(&self, x: &Tensor) -> Result<Tensor> {
-        x.apply_op1_no_bwd(self)
-    }
+/// RMSNorm of each row of `x`. A row is as wide as `weight`.
+pub(crate) fn rms_norm(x: &[f32], weight: &[f32], epsilon: f32) -> Vec<f32> {
+    let width = weight.len();
+    let mut out = x.to_vec();
+    out.par_chunks_mut(width)
+        .with_min_len(TASK_NUMBERS_MIN.div_ceil(width))
+        .for_each(|row| {
+            let squares = row.iter().fold(0.0, |sum, x| sum + x * x);
+            let root = (squares / float(width) + epsilon).sqrt();
+            for (x, weight) in row.iter_mut().zip(weight) {
+                *x = *x / root * weight;
+            }
+        });
+    out
 }
 
-impl CustomOp1 for Linear {
-    fn name(&self) -> &'static str {
-        "ultrakv-linear"
-    }
-
-    fn cpu_fwd(&self, storage: &CpuStorage, layout: &Layout) -> Result<(CpuStorage, Shape)> {
-        let (rows, inputs) = layout.shape().dims2()?;
-        if inputs != self.0.inputs() {
-            bail!("linear over {} inputs was given {inputs}", self.0.inputs());
+/// RoPE in place on the heads of one position: number `i` of a head's first half is paired with number `i` of its second
+/// half, and the pair is rotated by angle `i`.
+pub(crate) fn rotate(heads: &mut [f32], cos: &[f32], sin: &[f32]) {
+    for head in heads.chunks_exact_mut(2 * cos.len()) {
+        let (low, high) = head.split_at_mut(cos.len());
+        for ((a, b), (cos, sin)) in low.iter_mut().zip(high).zip(cos.iter().zip(sin)) {
+            (*a, *b) = (*a * cos - *b * sin, *a * sin + *b * cos);
         }
-        let out = self.0.multiply(floats(storage, layout)?);
-        Ok((CpuStorage::F32(out), Shape::from((rows, self.0.outputs()))))
     }
 }
 
-/// Rows of `[gate, up]` to `silu(gate) * up`: `[rows, 2 * width]` to `[rows, width]`.
-pub(crate) struct Gate;
-
-impl CustomOp1 for Gate {
-    fn name(&self) -> &'static str {
-        "ultrakv-gate"
-    }
-
-    fn cpu_fwd(&self, storage: &CpuStorage, layout: &Layout) -> Result<(CpuStorage, Shape)> {
-        let (rows, double) = layout.shape().dims2()?;
-        Ok((
-            CpuStorage::F32(gate(floats(storage, layout)?, double / 2)),
-            Shape::from((rows, double / 2)),
-        ))
-    }
+/// Adds `other` to `x`, number by number.
+pub(crate) fn add(x: &mut [f32], other: &[f32]) {
+    x.iter_mut().zip(other).for_each(|(x, other)| *x += other);
 }
 
-/// Causal attention of rotated queries `[rows, heads, head_size]` over one layer's blocks:
-/// `[rows, heads * head_size]`.
+/// Causal attention over one layer's blocks.
 pub(crate) struct Attention<'a> {
     pub(crate) kv: &'a KvBlocks,
     pub(crate) layer: usize,
+    pub(crate) heads: usize,
     pub(crate) kv_heads: usize,
+    pub(crate) head_size: usize,
     /// Position of the first row.
     pub(crate) first: usize,
     /// How many positions, its own included, a query sees.
     pub(crate) window: Option<usize>,
 }
 
-impl CustomOp1 for Attention<'_> {
-    fn name(&self) -> &'static str {
-        "ultrakv-attention"
-    }
-
-    fn cpu_fwd(&self, storage: &CpuStorage, layout: &Layout) -> Result<(CpuStorage, Shape)> {
-        let (rows, heads, size) = layout.shape().dims3()?;
-        let queries: Vec<&[f32]> = floats(storage, layout)?.chunks_exact(size).collect();
-        let (isa, scale) = (Isa::detect(), inverse_root(size));
+impl Attention<'_> {
+    /// Attends with rotated queries. Queries and result are `[rows, heads, head_size]`.
+    pub(crate) fn apply(&self, queries: &[f32]) -> Vec<f32> {
+        let (heads, size) = (self.heads, self.head_size);
+        let queries: Vec<&[f32]> = queries.chunks_exact(size).collect();
+        let rows = queries.len() / heads;
+        let (isa, scale) = (Isa::detect(), 1.0 / float(size).sqrt());
         let group = heads / self.kv_heads;
         // Head by head, so that rows which follow each other read the same keys. One cell a query.
         let mut cells = vec![0.0; rows * heads * size];
@@ -97,12 +89,11 @@ impl CustomOp1 for Attention<'_> {
             .par_chunks_mut(size)
             .enumerate()
             .for_each_init(Vec::new, cell);
-        let out = if rows == 1 {
+        if rows == 1 {
             cells
         } else {
             rows_first(&cells, rows, size)
-        };
-        Ok((CpuStorage::F32(out), Shape::from((rows, heads * size))))
+        }
     }
 }
 
@@ -119,19 +110,8 @@ fn rows_first(cells: &[f32], rows: usize, size: usize) -> Vec<f32> {
 
 #[expect(
     clippy::as_conversions,
-    reason = "head sizes are at most 1024, which f32 holds exactly"
+    reason = "row widths are far below 2^24, so f32 holds them exactly"
 )]
-fn inverse_root(size: usize) -> f32 {
-    1.0 / (size as f32).sqrt()
-}
-
-/// The contiguous numbers of a tensor on the CPU.
-fn floats<'a>(storage: &'a CpuStorage, layout: &Layout) -> Result<&'a [f32]> {
-    match (storage, layout.contiguous_offsets()) {
-        (CpuStorage::F32(numbers), Some((start, end))) => numbers
-            .get(start..end)
-            .ok_or_else(|| candle_core::Error::Msg("layout exceeds its storage".into())),
-        (CpuStorage::F32(_), None) => bail!("the tensor is not contiguous"),
-        _ => bail!("the tensor is not f32"),
-    }
+fn float(width: usize) -> f32 {
+    width as f32
 }

@@ -3,10 +3,8 @@
 //! Responsible for asking a [`WeightSource`] for exactly the tensors that a configuration implies. Must
 //! never know where weights come from.
 
-use candle_core::{Device, Tensor};
 use rayon::prelude::*;
 
-use super::ops::Linear;
 use super::{Decoder, Layer};
 use crate::config::DecoderConfig;
 use crate::kernel::PackedMatrix;
@@ -36,12 +34,12 @@ impl Decoder {
             .into_par_iter()
             .map(|index| Layer::build(&config, index, source))
             .collect::<Result<Vec<_>, _>>()?;
-        let norm = vector(source, "model.norm.weight", config.hidden)?;
+        let norm = source.tensor("model.norm.weight", &[config.hidden])?;
         let (frequencies, attention_factor) = config.rope.frequencies(config.head_size);
         let parameters = count_parameters(&config);
         Ok(Self {
-            embedding: Tensor::from_vec(embedding, (config.vocab, config.hidden), &Device::Cpu)?,
-            head: Linear(head),
+            embedding,
+            head,
             config,
             layers,
             norm,
@@ -62,7 +60,7 @@ impl Layer {
         let linear = |parts: &[(&str, usize)],
                       inputs: usize,
                       bias: bool|
-         -> Result<Linear, LoadError> {
+         -> Result<PackedMatrix, LoadError> {
             let weights = parts
                 .iter()
                 .map(|(part, outputs)| {
@@ -72,16 +70,16 @@ impl Layer {
             let slices: Vec<&[f32]> = weights.iter().map(Vec::as_slice).collect();
             let packed = PackedMatrix::pack(&slices, inputs);
             if !bias {
-                return Ok(Linear(packed));
+                return Ok(packed);
             }
             let biases = parts
                 .iter()
                 .map(|(part, outputs)| source.tensor(&name(&format!("{part}.bias")), &[*outputs]))
                 .collect::<Result<Vec<_>, _>>()?;
-            Ok(Linear(packed.with_bias(biases.concat())))
+            Ok(packed.with_bias(biases.concat()))
         };
         let head_norm = |part: &str| match config.qk_norm {
-            true => vector(source, &name(part), config.head_size).map(Some),
+            true => source.tensor(&name(part), &[config.head_size]).map(Some),
             false => Ok(None),
         };
         let (queries, keys) = (config.query_width(), config.key_width());
@@ -95,7 +93,7 @@ impl Layer {
             ("mlp.up_proj", config.intermediate),
         ];
         Ok(Self {
-            attention_norm: vector(source, &name("input_layernorm.weight"), config.hidden)?,
+            attention_norm: source.tensor(&name("input_layernorm.weight"), &[config.hidden])?,
             qkv: linear(&qkv, config.hidden, config.qkv_bias)?,
             query_norm: head_norm("self_attn.q_norm.weight")?,
             key_norm: head_norm("self_attn.k_norm.weight")?,
@@ -104,11 +102,7 @@ impl Layer {
                 queries,
                 config.output_bias,
             )?,
-            mlp_norm: vector(
-                source,
-                &name("post_attention_layernorm.weight"),
-                config.hidden,
-            )?,
+            mlp_norm: source.tensor(&name("post_attention_layernorm.weight"), &[config.hidden])?,
             gate_up: linear(&gate_up, config.hidden, config.mlp_bias)?,
             down: linear(
                 &[("mlp.down_proj", config.hidden)],
@@ -117,14 +111,6 @@ impl Layer {
             )?,
         })
     }
-}
-
-fn vector(source: &impl WeightSource, name: &str, length: usize) -> Result<Tensor, LoadError> {
-    Ok(Tensor::from_vec(
-        source.tensor(name, &[length])?,
-        length,
-        &Device::Cpu,
-    )?)
 }
 
 /// Distinct numbers of a decoder; the products are bounded by `config::limits`.

@@ -114,9 +114,9 @@ pub enum ComputeError {
     /// The model knows no token that may come next.
     #[error("no token may come next")]
     NoToken,
-    /// The tensor library failed.
+    /// The decoder was given numbers of the wrong shape.
     #[error("the decoder failed")]
-    Tensors(#[from] candle_core::Error),
+    Tensors(#[source] Box<dyn core::error::Error + Send + Sync>),
     /// The tokenizer failed.
     #[error("the answer's tokens have no text")]
     Text(#[from] TokenizeError),

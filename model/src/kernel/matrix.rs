@@ -69,16 +69,6 @@ impl PackedMatrix {
         self
     }
 
-    /// Width of an input row.
-    pub(crate) fn inputs(&self) -> usize {
-        self.inputs
-    }
-
-    /// Width of an output row.
-    pub(crate) fn outputs(&self) -> usize {
-        self.outputs
-    }
-
     /// The product of every row of `x` (`[rows, inputs]`) with the matrix: `[rows, outputs]`.
     pub(crate) fn multiply(&self, x: &[f32]) -> Vec<f32> {
         let rows = x.len() / self.inputs;

@@ -161,12 +161,11 @@ pub enum LoadError {
         /// What the system said.
         why: String,
     },
-    /// The tensor library refused.
+    /// Not returned by this version; kept for programs that match on it.
     #[error("cannot build the decoder")]
     Tensors {
-        /// What it said.
-        #[from]
-        source: candle_core::Error,
+        /// The cause.
+        source: Box<dyn core::error::Error + Send + Sync>,
     },
 }
 
