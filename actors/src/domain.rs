@@ -6,24 +6,7 @@ use std::ops::Deref;
 
 use ultrakv_cache::{ArenaId, EffectiveDomain};
 
-use crate::Encoding;
-
-/// The name of a domain's generation among nodes: tells nothing of its secret, and is the same on each of them, which arenas
-/// are not.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    serde::Serialize,
-    serde::Deserialize,
-)]
-pub struct DomainTag(pub [u8; 16]);
+use crate::{DomainTag, Encoding};
 
 /// A caller's domain: the secret under which its keys are derived, and the arena that its blocks
 /// lie in.

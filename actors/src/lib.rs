@@ -22,12 +22,10 @@ pub mod clock;
 mod coder;
 pub mod device;
 mod domain;
-mod entropy;
 mod error;
 mod eviction;
 mod guest;
 mod handle;
-pub mod hex_id;
 mod node;
 mod patience;
 mod placement;
@@ -44,8 +42,7 @@ mod tests;
 
 pub use clock::{Clock, Deadline, UnixMs};
 pub use coder::{Coder, Encoding, Quality};
-pub use domain::{Domain, DomainTag};
-pub use entropy::{BootId, Entropy, EntropyError};
+pub use domain::Domain;
 pub use error::RequestError;
 pub use guest::{GuestFactory, GuestMessage, GuestPermit, GuestPort, GuestWorld, ShardGuest};
 pub use handle::{BlockPut, BudgetError, CacheHandle, NEXT_MAX, PutError, Stored};
@@ -57,4 +54,5 @@ pub use prefetch::{
 };
 pub use shard::{ArenaPurge, BlockPage, LeasedBlock, PolicyReport, ShardReport};
 pub use supervise::{ActorInfo, ActorState, ChildSpec};
+pub use ultrakv_wire::{BootId, DomainTag, Entropy, EntropyError, hex_id};
 pub use watcher::BlockWatcher;

@@ -23,7 +23,6 @@ mod domains;
 mod duty;
 pub mod entry;
 mod handle;
-mod identity;
 pub mod lane;
 mod links;
 pub mod metadata;
@@ -47,7 +46,6 @@ pub mod tenure;
 mod throttle;
 pub mod trace;
 mod tune;
-pub mod wire;
 
 #[cfg(test)]
 mod tests;
@@ -61,7 +59,6 @@ pub use access::{AccessError, TokenGrant, TokenStanding};
 pub use domains::UnknownService;
 pub use entry::{EntryError, EntryFound, EntryOptions, EntryRefusal, OnlyIf};
 pub use handle::ClusterHandle;
-pub use identity::{Incarnation, NodeId};
 pub use metadata::{JobId, JobState, QuotaRecord, TokenDigest, TokenRecord};
 pub use operate::{
     JobKind, JobReport, JoinReport, LayoutReport, NodeLayout, OperateError, SteppedAside,
@@ -78,3 +75,4 @@ pub use status::{
     Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,
 };
 pub use throttle::Throttle;
+pub use ultrakv_wire::{Incarnation, NodeId, frame as wire};

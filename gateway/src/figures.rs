@@ -86,7 +86,7 @@ impl Figures {
             actors: state.cluster.actors(),
             requests_in_progress: state.limits.requests_in_progress(),
             connections: state.connections.now(),
-            blocks_held: state.leases.blocks(),
+            blocks_held: state.kv.blocks_leased(),
             draining,
             uptime_seconds: seconds(
                 u64::try_from(state.uptime.elapsed().as_micros()).unwrap_or(u64::MAX),

@@ -20,6 +20,7 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Entropy, Node};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::{DoorSettings, LimitSettings, Settings, Warning};
+use ultrakv_gateway_kv::KvState;
 use ultrakv_model::Engine;
 
 use crate::audit::{Audit, Writing};
@@ -28,7 +29,6 @@ use crate::auth::tries::Tries;
 use crate::auth::{Access, AuthError, Door, Places, ServiceNetworks};
 use crate::backend::{EmbeddedBackend, Model, Servers};
 use crate::door;
-use crate::door::blocks::HeldLeases;
 use crate::figures::GATHERERS_MAX;
 use crate::forward::Forwarder;
 use crate::limits::rate::RateGate;
@@ -333,7 +333,9 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     let admin_limits = Limits::new(Door::Admin, clock.clone(), &admin_limits);
     let draining = CancellationToken::new();
     access.follow(&draining);
+    let settings = Arc::new(settings);
     let state = AppState {
+        kv: KvState::new(cluster.clone(), Arc::clone(&settings)),
         processor,
         tasks: tasks.clone(),
         webhooks: webhooks.clone(),
@@ -342,7 +344,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         cluster,
         engine,
         outbound,
-        settings: Arc::new(settings),
+        settings,
         warnings: warnings.into(),
         clock: clock.clone(),
         recorded: recorded.clone(),
@@ -350,7 +352,6 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         desk: Desk::new(clock.clone()),
         limits: limits.clone(),
         catalogue,
-        leases: HeldLeases::new(clock.clone()),
         connections,
         gatherers: Arc::new(Semaphore::new(GATHERERS_MAX)),
         draining: draining.clone(),
@@ -395,6 +396,9 @@ impl Opener {
         let (router, paths) = match (door, service) {
             (Door::Service(_), Some(service)) => {
                 service::door::routes(service, &self.state.settings)
+            }
+            (Door::Http, _) => {
+                openapi::finish(door, door::routes(door).merge(self.state.kv.router()))
             }
             _ => openapi::finish(door, door::routes(door)),
         };

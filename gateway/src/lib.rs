@@ -1,36 +1,26 @@
-//! The doors: HTTP, the `OpenAI` API, blocks and admin, and the process path behind them.
+//! The gateway: starts the listeners, and serves inference, the business services and the admin API.
 //!
-//! A request enters through a `server` that bounds connections, headers, bodies, time and concurrency; [`auth`] names the
-//! calling service; a file in [`door`] turns the request into one call on the cluster's handle or on the [`process`] path; and
-//! whatever goes wrong leaves as a [`problem`] with a stable code and a hint. Nothing here knows how blocks are stored: the
-//! rooms below are reached through handles only.
+//! Listeners, authentication, limits and errors are in `ultrakv-gateway-core`; the block and entry APIs are in
+//! `ultrakv-gateway-kv`. A route in [`door`] turns a request into one call on the cluster's handle or on the [`process`] path.
 
 pub mod admission;
-mod audit;
-pub mod auth;
 pub mod backend;
 pub mod door;
-pub mod edge;
-pub mod extract;
 mod figures;
-mod followed;
 mod forward;
 mod gateway;
 pub mod gateway_actor;
-pub mod limits;
-mod openapi;
-pub mod outbound;
-pub mod problem;
 pub mod process;
-mod server;
 pub mod service;
 pub mod service_actor;
-mod stack;
 pub mod state;
 pub mod task;
 pub mod telemetry;
 mod webhook;
 pub mod workflow;
+
+use ultrakv_gateway_core::{audit, openapi, server, stack};
+pub use ultrakv_gateway_core::{auth, edge, extract, limits, outbound, problem};
 
 pub use auth::Caller;
 pub use gateway::{Gateway, GatewayParts, HeldDoors, StartError, hold, open, start};

@@ -8,11 +8,11 @@ use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::{Clock, Stopwatch};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::{Settings, Warning};
+use ultrakv_gateway_kv::KvState;
 use ultrakv_model::Engine;
 
 use crate::auth::Access;
 use crate::auth::login::Desk;
-use crate::door::blocks::HeldLeases;
 use crate::forward::Forwarder;
 use crate::limits::Limits;
 use crate::limits::rate::RateGate;
@@ -60,8 +60,8 @@ pub struct AppState {
     pub(crate) rates: RateGate,
     /// The services that have a profile.
     pub(crate) catalogue: Catalogue,
-    /// Blocks that clients of HTTP hold between requests.
-    pub(crate) leases: HeldLeases,
+    /// The block and entry APIs.
+    pub(crate) kv: KvState,
     /// Connections of the main door.
     pub(crate) connections: OpenConnections,
     /// Places for those who gather figures.

@@ -4,14 +4,11 @@
 //! Each file offers `router() -> OpenApiRouter<AppState>`, so that a route cannot exist without its documentation.
 
 pub(crate) mod admin;
-pub(crate) mod blocks;
 pub(crate) mod cache_admin;
-pub(crate) mod entries;
 pub(crate) mod events;
 pub(crate) mod fields;
 pub(crate) mod hooks;
 pub(crate) mod login;
-mod name;
 pub mod openai;
 pub(crate) mod operate;
 pub(crate) mod pages;
@@ -34,15 +31,13 @@ use crate::auth::Door;
 use crate::openapi;
 use crate::state::AppState;
 
-/// All routes of a door.
+/// The routes of a listener, without those of the storage APIs.
 pub(crate) fn routes(door: Door) -> OpenApiRouter<AppState> {
     match door {
         Door::Http => openapi::described(door)
             .merge(process::router())
             .merge(openai::router())
             .merge(cache_admin::router())
-            .merge(blocks::router())
-            .merge(entries::router())
             .merge(hooks::router())
             .merge(login::router()),
         // The documented routes of the cache, which a service's door may have beside its profile's.

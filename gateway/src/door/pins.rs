@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::Domain;
 use ultrakv_cache::{BlockKey, PinOutcome};
 use ultrakv_config::DEFAULT_SERVICE;
+use ultrakv_gateway_kv::name;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::auth::Caller;
-use crate::door::name;
 use crate::extract::Json;
 use crate::limits::AnswerBy;
 use crate::problem::Problem;

@@ -12,11 +12,11 @@ use ultrakv_actors::NEXT_MAX;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::BlockKey;
 use ultrakv_config::DEFAULT_SERVICE;
+use ultrakv_gateway_kv::name;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::auth::Caller;
-use crate::door::name;
 use crate::extract::Params;
 use crate::limits::AnswerBy;
 use crate::problem::Problem;

@@ -168,8 +168,7 @@ pub struct ProcessRequest {
     pub hints: KeepHints,
 }
 
-/// The furthest use that is worth a hint, as policies see it: ten minutes.
-pub const NEXT_USE_MS_MAX: u32 = 600_000;
+pub use ultrakv_gateway_kv::NEXT_USE_MS_MAX;
 
 /// What a caller says of the blocks of its request: hints and a limit, no part of the answer nor of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -34,7 +34,7 @@ pub(super) async fn pass(call: &Call, passed: Passed<'_>) -> (StatusCode, Value)
 
 /// A refusal as an answer, in the caller's language.
 pub(super) fn told(call: &Call, problem: Problem) -> (StatusCode, Value) {
-    let problem = problem.said_in(call.tongue);
+    let problem = problem.said_in(super::tongue::language(call.tongue));
     let body = problem.body(Some(&call.request_id));
     let told = serde_json::to_value(body).unwrap_or_default();
     (problem.status(), told)

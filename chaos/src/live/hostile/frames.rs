@@ -9,7 +9,7 @@ use ultrakv_cluster::NodeId;
 use ultrakv_cluster::wire::{Encoded, Envelope, Kind, Limits, VERSION};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Where the fields of a frame lie, as `cluster/src/wire.rs` draws them.
+/// Where the fields of a frame lie, as `wire/src/frame.rs` draws them.
 const VERSION_AT: usize = 4;
 const PAYLOAD_LENGTH_AT: usize = 12;
 const PRELUDE_CHECK_AT: usize = 40;

@@ -1,0 +1,244 @@
+//! What an operator may have to answer for: who was refused, who signed in, who changed what, and from where.
+//!
+//! One JSON object a line, into a file of its own that is bounded and rotated, or into the log. It never holds a token, a password,
+//! a body or a query, and never keeps a request waiting: what a slow disk has no room for is counted as lost.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use ultrakv_config::AuditSettings;
+
+/// Lines that wait for the disk.
+const WAITING_MAX: usize = 4_096;
+/// Lines a second that go into the log, where no file is named.
+const LOGGED_MAX: u32 = 100;
+/// How long a stopping node waits for them.
+const END_WITHIN: Duration = Duration::from_secs(1);
+
+/// One line.
+#[derive(Debug, Serialize)]
+pub(crate) struct Record<'r> {
+    /// Milliseconds since 1970.
+    pub(crate) at_unix_ms: u64,
+    /// `allowed`, `refused` or `failed`.
+    pub(crate) outcome: &'static str,
+    /// The stable code of the problem, where there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) code: Option<&'static str>,
+    /// Whom the request proved; none where it proved nobody.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) who: Option<&'r str>,
+    /// The service that it was for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) service: Option<&'r str>,
+    /// Where it came from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) from: Option<String>,
+    /// The door.
+    pub(crate) door: &'static str,
+    /// What was asked for: the method and the route's pattern.
+    pub(crate) method: &'static str,
+    /// See `method`.
+    pub(crate) route: &'r str,
+    /// The answer's status.
+    pub(crate) status: u16,
+    /// The request's id, as in its answer and in the log.
+    pub(crate) request_id: &'r str,
+}
+
+/// Where lines go. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Audit {
+    /// None: into the log.
+    file: Option<mpsc::Sender<Vec<u8>>>,
+    recent: Arc<Recent>,
+}
+
+/// The present second, and how many lines the log got in it.
+#[derive(Debug, Default)]
+struct Recent {
+    second: AtomicU64,
+    lines: AtomicU32,
+}
+
+impl Recent {
+    /// Whether the log bears one more: whoever is refused ten thousand times a second must not fill it.
+    fn has_room(&self, second: u64) -> bool {
+        if self.second.swap(second, Ordering::Relaxed) != second {
+            self.lines.store(0, Ordering::Relaxed);
+        }
+        self.lines.fetch_add(1, Ordering::Relaxed) < LOGGED_MAX
+    }
+}
+
+/// The task that writes them.
+#[derive(Debug)]
+pub struct Writing(JoinHandle<()>);
+
+impl Audit {
+    /// Opens the file that the settings name; none is the log.
+    ///
+    /// # Errors
+    /// What the system says.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub fn open(settings: &AuditSettings) -> io::Result<(Self, Option<Writing>)> {
+        let Some(path) = &settings.file else {
+            return Ok((Self::default(), None));
+        };
+        let mut file = Rotated::open(path.clone(), settings.bytes_max, settings.files_max)?;
+        let (lines, mut waiting) = mpsc::channel::<Vec<u8>>(WAITING_MAX);
+        let writing = tokio::task::spawn_blocking(move || {
+            while let Some(line) = waiting.blocking_recv() {
+                if let Err(error) = file.write(&line) {
+                    tracing::error!(%error, "a line of the audit log could not be written");
+                    metrics::counter!("ultrakv_audit_lost_total").increment(1);
+                }
+            }
+        });
+        let audit = Self {
+            file: Some(lines),
+            ..Self::default()
+        };
+        Ok((audit, Some(Writing(writing))))
+    }
+
+    /// Says it.
+    pub(crate) fn say(&self, record: &Record<'_>) {
+        let Ok(mut line) = serde_json::to_vec(record) else {
+            return;
+        };
+        let Some(file) = &self.file else {
+            if self.recent.has_room(record.at_unix_ms / 1_000) {
+                let line = String::from_utf8_lossy(&line);
+                tracing::info!(target: "ultrakv_audit", "{line}");
+            } else {
+                metrics::counter!("ultrakv_audit_lost_total").increment(1);
+            }
+            return;
+        };
+        line.push(b'\n');
+        if file.try_send(line).is_err() {
+            metrics::counter!("ultrakv_audit_lost_total").increment(1);
+        }
+    }
+}
+
+impl Writing {
+    /// Waits a while until every [`Audit`] is gone and its lines are written.
+    pub async fn end(self) {
+        if tokio::time::timeout(END_WITHIN, self.0).await.is_err() {
+            tracing::warn!("the last lines of the audit log may be missing");
+        }
+    }
+}
+
+/// A file that is put aside when it is full, and the oldest one put aside thrown away.
+struct Rotated {
+    path: PathBuf,
+    file: File,
+    bytes: u64,
+    bytes_max: u64,
+    files_max: u32,
+}
+
+impl Rotated {
+    fn open(path: PathBuf, bytes_max: u64, files_max: u32) -> io::Result<Self> {
+        let file = append(&path)?;
+        let bytes = file.metadata()?.len();
+        Ok(Self {
+            path,
+            file,
+            bytes,
+            bytes_max,
+            files_max,
+        })
+    }
+
+    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        let length = u64::try_from(line.len()).unwrap_or(u64::MAX);
+        if self.bytes > 0 && self.bytes.saturating_add(length) > self.bytes_max {
+            self.rotate()?;
+        }
+        self.file.write_all(line)?;
+        self.bytes = self.bytes.saturating_add(length);
+        Ok(())
+    }
+
+    /// `audit.log` becomes `audit.log.1`, that one `audit.log.2`, and so on.
+    fn rotate(&mut self) -> io::Result<()> {
+        let aside = |number: u32| {
+            let mut name = self.path.clone().into_os_string();
+            name.push(format!(".{number}"));
+            PathBuf::from(name)
+        };
+        let put_aside = self.files_max.saturating_sub(1);
+        for number in (1..put_aside).rev() {
+            rename(&aside(number), &aside(number + 1))?;
+        }
+        if put_aside == 0 {
+            fs::remove_file(&self.path)?;
+        } else {
+            rename(&self.path, &aside(1))?;
+        }
+        self.file = append(&self.path)?;
+        self.bytes = 0;
+        Ok(())
+    }
+}
+
+fn append(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.create(true).append(true).mode(0o600).open(path)
+}
+
+/// Renames what is there.
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_gets_so_many_lines_a_second() {
+        let recent = Recent::default();
+        let logged = (0..200).filter(|_| recent.has_room(7)).count();
+        assert_eq!(u32::try_from(logged), Ok(LOGGED_MAX));
+        assert!(recent.has_room(8));
+    }
+
+    #[test]
+    fn a_full_file_is_put_aside_and_the_oldest_goes() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("audit.log");
+        let mut file = Rotated::open(path.clone(), 10, 3).expect("a file");
+        for line in [
+            "one\n", "two\n", "three\n", "four\n", "five\n", "six\n", "seven\n",
+        ] {
+            file.write(line.as_bytes()).expect("written");
+        }
+        let read = |name: &str| fs::read_to_string(folder.path().join(name)).ok();
+        assert_eq!(read("audit.log").as_deref(), Some("six\nseven\n"));
+        assert_eq!(read("audit.log.1").as_deref(), Some("four\nfive\n"));
+        assert_eq!(read("audit.log.2").as_deref(), Some("three\n"));
+        assert_eq!(read("audit.log.3"), None);
+        drop(file);
+        let mut again = Rotated::open(path, 10, 1).expect("the same file");
+        again.write(b"eight\n").expect("written");
+        assert_eq!(read("audit.log").as_deref(), Some("eight\n"));
+    }
+}

@@ -1,0 +1,125 @@
+//! Tokens of those who signed in: short-lived, signed by a key of the cluster, and so good at every node.
+//!
+//! Nothing is kept of a session. It ends with its time, or when the user's line in the user file changes.
+
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use serde::{Deserialize, Serialize};
+
+use super::credential::unauthorized;
+use super::jwt::header;
+use super::users::{User, Users};
+use crate::problem::Problem;
+
+/// What the cluster's key for sessions is derived for.
+pub const KEY: &str = "ultrakv 2026-12 key that signs the tokens of those who signed in";
+
+/// How long a token is good for, as the original system's login documented it.
+pub const SECONDS: u64 = 3_600;
+
+/// The key id that tells our tokens from another house's: one is checked with the cluster's key and no other, the others never are.
+const KEY_ID: &str = "ultrakv-session";
+
+#[derive(Serialize, Deserialize)]
+struct Claims {
+    /// The user.
+    sub: String,
+    /// When it was signed.
+    iat: u64,
+    /// From when on it is refused.
+    exp: u64,
+    /// The line of the user file that it was signed for.
+    line: String,
+}
+
+/// Whether a signed token says that it is one of ours.
+pub(super) fn is_one(token: &str) -> bool {
+    header(token).is_some_and(|header| header.kid.as_deref() == Some(KEY_ID))
+}
+
+/// A token for a user who has just proved who they are.
+///
+/// # Errors
+/// 500 when the library below refuses.
+pub(crate) fn sign(key: &[u8; 32], user: &User, now_seconds: u64) -> Result<String, Problem> {
+    let mut header = Header::new(Algorithm::HS256);
+    header.kid = Some(KEY_ID.to_owned());
+    let claims = Claims {
+        sub: user.name.clone(),
+        iat: now_seconds,
+        exp: now_seconds.saturating_add(SECONDS),
+        line: user.print.clone(),
+    };
+    let signed =
+        EncodingKey::from_secret(key).and_then(|key| jsonwebtoken::encode(&header, &claims, &key));
+    signed.map_err(|error| {
+        tracing::error!(%error, "a session could not be signed");
+        Problem::internal("session_unsigned")
+    })
+}
+
+/// The user whom a token was signed for.
+///
+/// # Errors
+/// 401 when it was not signed here, its time is over, or the user's line changed since.
+pub(super) fn read(key: &[u8; 32], token: &str, users: &Users) -> Result<User, Problem> {
+    let unknown = || unauthorized("token_unknown", "the token was not signed by this cluster");
+    let mut validation = Validation::new(Algorithm::HS256);
+    validation.leeway = 0;
+    validation.validate_aud = false;
+    let key = DecodingKey::from_secret(key).map_err(|_| unknown())?;
+    let claims = jsonwebtoken::decode::<Claims>(token, &key, &validation)
+        .map_err(|error| match error.kind() {
+            jsonwebtoken::errors::ErrorKind::ExpiredSignature => {
+                unauthorized("token_expired", "the session is over")
+                    .hint("sign in again at /api/v1/auth/login")
+            }
+            _ => unknown(),
+        })?
+        .claims;
+    let user = users.find(&claims.sub);
+    user.filter(|user| user.print == claims.line)
+        .cloned()
+        .ok_or_else(|| {
+            unauthorized(
+                "session_ended",
+                "what the user may do has changed since they signed in",
+            )
+            .hint("sign in again at /api/v1/auth/login")
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use ultrakv_actors::clock::Clock;
+
+    use super::*;
+
+    const HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
+    fn users(scope: &str) -> Users {
+        Users::parse(&format!("ana {scope} {HASH}")).expect("a user")
+    }
+
+    #[test]
+    fn a_session_is_good_until_its_time_its_key_or_its_line_is_another() {
+        let now = Clock::machine().unix().seconds();
+        let ana = users("bul:read");
+        let sign = |at| sign(&[7; 32], ana.find("ana").expect("ana"), at).expect("signed");
+        let code = |key: u8, token: &str, users: &Users| {
+            let read = read(&[key; 32], token, users);
+            read.map(|user| user.name).map_err(|problem| problem.code())
+        };
+        let token = sign(now);
+        assert!(is_one(&token));
+        assert_eq!(code(7, &token, &ana), Ok("ana".to_owned()));
+        assert_eq!(code(8, &token, &ana), Err("token_unknown"));
+        assert_eq!(code(7, &token, &users("bul:write")), Err("session_ended"));
+        assert_eq!(code(7, &token, &Users::default()), Err("session_ended"));
+        assert_eq!(
+            code(7, &sign(now - SECONDS - 1), &ana),
+            Err("token_expired")
+        );
+        let forged = token.replace('.', ".e");
+        assert_eq!(code(7, &forged, &ana), Err("token_unknown"));
+    }
+}

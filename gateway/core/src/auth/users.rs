@@ -1,0 +1,278 @@
+//! The user file: who may sign in, for what, and the digest of their password.
+//!
+//! One `name scopes digest` line a user, as `ultrakv token user` writes it; `#` begins a comment. Digests are Argon2id, which takes
+//! tens of milliseconds and megabytes on purpose: who steals the file must guess, slowly.
+//!
+//! # Source
+//! RFC 9106; the parameters are those that OWASP's cheat sheet on password storage names first.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+
+use argon2::password_hash::phc::PasswordHash;
+use argon2::{Argon2, Params, PasswordHasher as _, PasswordVerifier as _};
+use thiserror::Error;
+
+use super::scope::{ScopeError, Scopes, Word};
+
+/// The shortest password that a line is made for.
+pub const PASSWORD_CHARS_MIN: usize = 12;
+
+/// The largest user file that is read.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Memory that one digest may ask for: sixteen times the default, so that no line can take a node down.
+const MEMORY_KIB_MAX: u32 = 16 * Params::DEFAULT_M_COST;
+/// Passes that one digest may ask for.
+const PASSES_MAX: u32 = 16;
+
+/// No password has this digest, and finding that out takes as long as for any other.
+const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
+/// Who may sign in.
+#[derive(Default)]
+pub struct Users(BTreeMap<String, User>);
+
+/// One of them.
+#[derive(Clone)]
+pub struct User {
+    pub(crate) name: String,
+    pub(crate) scopes: Scopes,
+    digest: String,
+    /// Changes with every change of the line, so that sessions end with the line that they began by.
+    pub(crate) print: String,
+}
+
+/// Why a user file was refused.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum UserFileError {
+    /// The file could not be read, or is larger than any user file is.
+    #[error("cannot read the user file: {0}")]
+    Unreadable(String),
+    /// A line is not `name scopes digest`.
+    #[error("line {line} of the user file is not \"name scopes digest\": {reason}")]
+    Malformed {
+        /// The line, from 1.
+        line: usize,
+        /// What is wrong with it.
+        reason: String,
+    },
+}
+
+impl UserFileError {
+    /// The stable name of this kind of error.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Unreadable(_) => "user_file_unreadable",
+            Self::Malformed { .. } => "user_file_malformed",
+        }
+    }
+
+    /// What the operator can do.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Unreadable(_) => "check auth.user_file and that this user may read the file",
+            Self::Malformed { .. } => "`ultrakv token user NAME --scope SERVICE:VERB` makes a line",
+        }
+    }
+}
+
+/// Why a line could not be made.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum UserError {
+    /// The name would not survive in a line.
+    #[error("a user's name is 1 to 63 letters, digits, `.`, `-`, `_` or `@`")]
+    Name,
+    /// The password can be guessed.
+    #[error("the password has fewer than {PASSWORD_CHARS_MIN} characters")]
+    Short,
+    /// No scope, or one that is none.
+    #[error(transparent)]
+    Scope(#[from] ScopeError),
+    /// The digest could not be made.
+    #[error("cannot digest the password: {0}")]
+    Digest(String),
+}
+
+/// The line of a user.
+///
+/// # Errors
+/// [`UserError`].
+pub fn line(name: &str, scopes: &[String], password: &str) -> Result<String, UserError> {
+    if !is_name(name) {
+        return Err(UserError::Name);
+    }
+    if password.chars().count() < PASSWORD_CHARS_MIN {
+        return Err(UserError::Short);
+    }
+    let scopes: Vec<String> = scopes
+        .iter()
+        .map(|scope| Ok(scope.parse::<Word>()?.to_string()))
+        .collect::<Result<_, ScopeError>>()?;
+    let digest = Argon2::default().hash_password(password.as_bytes());
+    let digest = digest.map_err(|error| UserError::Digest(error.to_string()))?;
+    Ok(format!("{name} {} {digest}", scopes.join(",")))
+}
+
+fn is_name(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+    (1..=63).contains(&name.len()) && name.chars().all(plain)
+}
+
+impl Users {
+    /// Reads a user file.
+    ///
+    /// # Errors
+    /// [`UserFileError`].
+    pub fn read(path: &Path) -> Result<Self, UserFileError> {
+        let refused =
+            |reason: String| UserFileError::Unreadable(format!("{}: {reason}", path.display()));
+        let found = std::fs::metadata(path).map_err(|error| refused(error.to_string()))?;
+        if found.len() > FILE_BYTES_MAX {
+            return Err(refused(format!("it is larger than {FILE_BYTES_MAX} bytes")));
+        }
+        let text = std::fs::read_to_string(path).map_err(|error| refused(error.to_string()))?;
+        Self::parse(&text)
+    }
+
+    /// Parses the text of a user file.
+    ///
+    /// # Errors
+    /// [`UserFileError::Malformed`], with the line.
+    pub fn parse(text: &str) -> Result<Self, UserFileError> {
+        let mut users = BTreeMap::new();
+        for (number, line) in (1..).zip(text.lines()) {
+            let line = line.trim();
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            let refused = |reason: &str| UserFileError::Malformed {
+                line: number,
+                reason: reason.to_owned(),
+            };
+            let user = User::parse(line).map_err(refused)?;
+            if users.insert(user.name.clone(), user).is_some() {
+                return Err(refused("the user has a line already"));
+            }
+        }
+        Ok(Self(users))
+    }
+
+    /// The user of that name.
+    pub(crate) fn find(&self, name: &str) -> Option<&User> {
+        self.0.get(name)
+    }
+
+    /// The user whose name and password these are. Takes as long for a name that nobody has, and tens of milliseconds of a core
+    /// for any.
+    pub(crate) fn sign_in(&self, name: &str, password: &str) -> Option<&User> {
+        let user = self.find(name);
+        let digest = user.map_or(NOBODY, |user| &user.digest);
+        let digest = PasswordHash::new(digest).ok()?;
+        let right = Argon2::default().verify_password(password.as_bytes(), &digest);
+        user.filter(|_| right.is_ok())
+    }
+}
+
+impl User {
+    fn parse(line: &str) -> Result<Self, &'static str> {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let [name, scopes, digest] = words.as_slice() else {
+            return Err("it has not three words");
+        };
+        if !is_name(name) {
+            return Err("the first word is no name");
+        }
+        let scopes = scopes.split(',').map(str::parse::<Word>);
+        let scopes: Scopes = scopes
+            .collect::<Result<_, _>>()
+            .map_err(|_| "the second word lists no scopes")?;
+        let parsed = PasswordHash::new(digest).map_err(|_| "the third word is no digest")?;
+        let cost = Params::try_from(&parsed).map_err(|_| "the third word is no Argon2 digest")?;
+        if cost.m_cost() > MEMORY_KIB_MAX || cost.t_cost() > PASSES_MAX {
+            return Err("the digest asks for more work than a node gives");
+        }
+        Ok(Self {
+            name: (*name).to_owned(),
+            scopes,
+            digest: (*digest).to_owned(),
+            print: blake3::hash(line.as_bytes())
+                .to_hex()
+                .chars()
+                .take(16)
+                .collect(),
+        })
+    }
+}
+
+impl fmt::Debug for Users {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_signs_in_by_the_password_that_the_line_was_made_with() {
+        let scopes = ["bul:write".to_owned(), "gamma:read".to_owned()];
+        let made = line("ana", &scopes, "a long enough one").expect("a line");
+        assert!(!made.contains("long enough"), "{made}");
+        let users = Users::parse(&format!("# people\n\n{made}\n")).expect("a file");
+        let user = users.sign_in("ana", "a long enough one").expect("ana");
+        let scopes = Scopes::among(["bul:write", "gamma:read"]);
+        assert_eq!(Ok(&user.scopes), scopes.as_ref());
+        assert!(users.sign_in("ana", "a long enough two").is_none());
+        assert!(users.sign_in("eva", "a long enough one").is_none());
+        assert!(!format!("{users:?}").contains("argon2"));
+    }
+
+    #[test]
+    fn the_digest_of_nobody_is_well_formed_and_costs_what_others_do() {
+        let nobody = PasswordHash::new(NOBODY).expect("well formed");
+        let cost = Params::try_from(&nobody).expect("Argon2");
+        assert_eq!(cost.m_cost(), Params::DEFAULT_M_COST);
+        assert_eq!(cost.t_cost(), Params::DEFAULT_T_COST);
+    }
+
+    #[test]
+    fn a_wrong_line_is_refused_with_its_number() {
+        let digest = NOBODY;
+        for (text, says) in [
+            (format!("ana {digest}"), "three words"),
+            (format!("a/b bul:read {digest}"), "no name"),
+            (format!("ana bul {digest}"), "no scopes"),
+            ("ana bul:read secret".to_owned(), "no digest"),
+            (
+                format!("ana bul:read {}", digest.replace("m=19456", "m=4000000")),
+                "more work",
+            ),
+            (
+                format!("eva bul:read {digest}\neva bul:read {digest}"),
+                "already",
+            ),
+        ] {
+            let error = Users::parse(&format!("# one\n{text}\n")).expect_err(&text);
+            assert_eq!(error.code(), "user_file_malformed");
+            assert!(error.to_string().contains(says), "{error}");
+            assert!(!error.to_string().contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_line_is_made_only_of_what_can_be_read_back() {
+        let scopes = ["bul:read".to_owned()];
+        assert_eq!(
+            line("a b", &scopes, "a long enough one"),
+            Err(UserError::Name)
+        );
+        assert_eq!(line("ana", &scopes, "short"), Err(UserError::Short));
+        let wrong = line("ana", &["bul".to_owned()], "a long enough one");
+        assert!(matches!(wrong, Err(UserError::Scope(_))));
+    }
+}

@@ -1,0 +1,192 @@
+//! The trace that a request belongs to, and what a call that is made for it says of both.
+//!
+//! A client's `traceparent` is taken up when it is well formed, and a trace is begun when it is not there: an odd one is replaced, not
+//! refused, as the specification asks. Whoever calls another service while a request is handled sends on what [`onward`] gives. It must
+//! never know who is called.
+//!
+//! # Source
+//! W3C Trace Context, section 3.2, "Traceparent Header".
+
+use std::future::Future;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use serde::{Deserialize, Serialize};
+use ultrakv_cluster::trace::{self, Origin};
+use uuid::Uuid;
+
+use super::{REQUEST_ID, RequestId};
+
+/// The header that names a trace.
+pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+
+/// A trace, and the step in it that is ours.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Trace {
+    trace: u128,
+    span: u64,
+    is_sampled: bool,
+}
+
+impl Trace {
+    /// Our step in the client's trace, or in one that begins here.
+    pub(super) fn of(headers: &HeaderMap) -> Self {
+        let sent = headers
+            .get(TRACEPARENT)
+            .and_then(|value| value.to_str().ok());
+        let (trace, is_sampled) = sent.and_then(parse).unwrap_or_else(|| (begin(), false));
+        Self {
+            trace,
+            span: step(),
+            is_sampled,
+        }
+    }
+
+    /// The trace's id, as logs name it.
+    pub(super) fn id(&self) -> String {
+        format!("{:032x}", self.trace)
+    }
+}
+
+/// As a header names a trace and the step that sends it.
+fn parent(origin: &Origin) -> String {
+    let Origin {
+        trace, span, flags, ..
+    } = origin;
+    format!("00-{trace:032x}-{span:016x}-{flags:02x}")
+}
+
+/// Runs the work of a request, so that what it calls, other nodes included, can be told of its trace.
+pub(super) fn within<F: Future>(
+    trace: Trace,
+    id: &RequestId,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    let origin = Origin {
+        trace: trace.trace,
+        span: trace.span,
+        flags: u8::from(trace.is_sampled),
+        request: id.as_str().into(),
+    };
+    trace::within(origin, work)
+}
+
+/// The request that ordered work, kept with it for whichever node does it later.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrderedBy {
+    traceparent: String,
+    request_id: String,
+}
+
+impl OrderedBy {
+    /// The request that this task works on; nobody where there is none.
+    pub fn current() -> Self {
+        trace::current().map_or_else(Self::default, |origin| Self {
+            traceparent: parent(&origin),
+            request_id: origin.request.to_string(),
+        })
+    }
+
+    /// Runs work as a further step of that request.
+    pub async fn resume<F: Future>(&self, work: F) -> F::Output {
+        let Some((trace, is_sampled)) = parse(&self.traceparent) else {
+            return work.await;
+        };
+        let origin = Origin {
+            trace,
+            span: step(),
+            flags: u8::from(is_sampled),
+            request: self.request_id.as_str().into(),
+        };
+        trace::within(origin, work).await
+    }
+}
+
+/// What a call says that is made for the request that this task works on: its trace and its id; nothing where there is none.
+#[must_use]
+pub fn onward() -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    let Some(origin) = trace::current() else {
+        return headers;
+    };
+    let parent = parent(&origin);
+    for (name, value) in [(TRACEPARENT, &*parent), (REQUEST_ID, &*origin.request)] {
+        if let Ok(value) = HeaderValue::from_str(value) {
+            headers.insert(name, value);
+        }
+    }
+    headers
+}
+
+/// The trace and whether it is sampled. Later versions may say more behind a further dash.
+fn parse(text: &str) -> Option<(u128, bool)> {
+    let mut parts = text.split('-');
+    let mut hex = |digits: usize| {
+        let lower = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+        parts
+            .next()
+            .filter(|part| part.len() == digits && part.bytes().all(lower))
+    };
+    let version = hex(2)?;
+    let trace = u128::from_str_radix(hex(32)?, 16).ok()?;
+    let parent = u64::from_str_radix(hex(16)?, 16).ok()?;
+    let flags = u8::from_str_radix(hex(2)?, 16).ok()?;
+    let has_more = parts.next().is_some();
+    let is_sound = version != "ff" && !(version == "00" && has_more) && trace != 0 && parent != 0;
+    is_sound.then_some((trace, flags & 1 == 1))
+}
+
+fn begin() -> u128 {
+    Uuid::new_v4().as_u128()
+}
+
+fn step() -> u64 {
+    // A version 4 id always has a bit set in its lower half.
+    Uuid::new_v4().as_u64_pair().1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+    #[test]
+    fn a_sound_parent_is_taken_up_and_an_odd_one_replaced() {
+        let check = |sent: &str, expected: Option<bool>| {
+            assert_eq!(parse(sent).map(|(_, sampled)| sampled), expected, "{sent}");
+        };
+        check(SENT, Some(true));
+        check(&SENT.replace("-01", "-00"), Some(false));
+        check(&SENT.replacen("00", "cc", 1), Some(true));
+        check(
+            &format!("{}-more", SENT.replacen("00", "cc", 1)),
+            Some(true),
+        );
+        check(&format!("{SENT}-more"), None);
+        check(&SENT.replacen("00", "ff", 1), None);
+        check(&SENT.to_uppercase(), None);
+        check(
+            "00-00000000000000000000000000000000-00f067aa0ba902b7-01",
+            None,
+        );
+        check("", None);
+    }
+
+    #[tokio::test]
+    async fn what_is_called_for_a_request_is_told_of_it_and_nothing_else_is() {
+        let mut headers = HeaderMap::new();
+        headers.insert(TRACEPARENT, HeaderValue::from_static(SENT));
+        let id = RequestId(HeaderValue::from_static("mine"));
+        let trace = Trace::of(&headers);
+        let told = within(trace, &id, async { onward() }).await;
+        assert_eq!(told.get(REQUEST_ID).unwrap(), "mine");
+        let parent = told.get(TRACEPARENT).unwrap().to_str().unwrap();
+        assert!(parent.starts_with("00-4bf92f3577b34da6a3ce929d0e0e4736-"));
+        assert!(parent.ends_with("-01") && !parent.contains("00f067aa0ba902b7"));
+        assert!(onward().is_empty());
+        assert_ne!(
+            Trace::of(&HeaderMap::new()).id(),
+            Trace::of(&HeaderMap::new()).id()
+        );
+    }
+}

@@ -1,0 +1,139 @@
+//! What a caller may use besides requests: where it is counted, and the bytes of what is sent to a door and answered there.
+//!
+//! Both are known only when they were used, so they are taken out afterwards; who has nothing left is told to come back, and what was too
+//! much has to flow in first. Tokens are taken out where they are computed. It must never know what is asked.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use hyper::body::{Frame, SizeHint};
+use tokio::runtime::Handle;
+use ultrakv_cluster::ClientKey;
+use ultrakv_config::Rate;
+
+use super::rate::{Counting, client};
+use crate::auth::{Caller, Measure};
+use crate::problem::Problem;
+
+/// Bytes in the unit that quotas are counted in.
+const KIB: u64 = 1_024;
+
+/// Where something that a client uses is counted, and how much there is of it.
+pub type Bucket = (ClientKey, Rate);
+
+/// Where a caller's own quotas of something are counted: the same buckets whatever its proof is used for.
+pub fn buckets(caller: &Caller, measure: Measure) -> Vec<Bucket> {
+    let quotas = caller.scopes.quotas().iter();
+    let quotas = quotas.filter(|quota| quota.measure == measure);
+    let bucket = quotas.map(|quota| {
+        let key = client("own", &quota.to_string(), caller.identity.as_str());
+        (key, quota.rate)
+    });
+    bucket.collect()
+}
+
+/// Has a request answered, and takes what both weigh out of its caller's quotas. Who has nothing left is refused.
+pub(crate) async fn weigh(counting: &Arc<dyn Counting>, request: Request, next: Next) -> Response {
+    let buckets = match request.extensions().get::<Caller>() {
+        Some(caller) => buckets(caller, Measure::Kibibytes),
+        None => Vec::new(),
+    };
+    if buckets.is_empty() {
+        return next.run(request).await;
+    }
+    for (client, rate) in &buckets {
+        let standing = counting.charge(client, *rate, 0).await;
+        if !standing.is_granted {
+            super::discard(request.into_body());
+            return used_up(Duration::from_millis(standing.wait_ms)).into_response();
+        }
+    }
+    let tab = Arc::new(Tab {
+        counting: Arc::clone(counting),
+        buckets,
+        bytes: AtomicU64::new(0),
+    });
+    let weighed = |body, tab| Body::new(WeighedBody { body, tab });
+    let request = request.map(|body| weighed(body, Arc::clone(&tab)));
+    next.run(request).await.map(|body| weighed(body, tab))
+}
+
+/// 429, with the time after which something is there again.
+fn used_up(wait: Duration) -> Problem {
+    let seconds = wait.as_millis().div_ceil(1_000);
+    let told = "the bytes that this proof may have sent and answered are used up";
+    Problem::new(StatusCode::TOO_MANY_REQUESTS, "quota_used_up", told)
+        .hint("Retry after the time in Retry-After, or ask the operator for a larger quota.")
+        .retry_after(u32::try_from(seconds).unwrap_or(u32::MAX).max(1))
+}
+
+/// What one request and its answer weigh so far. It is paid when the last of both is gone.
+struct Tab {
+    counting: Arc<dyn Counting>,
+    buckets: Vec<Bucket>,
+    bytes: AtomicU64,
+}
+
+impl Drop for Tab {
+    fn drop(&mut self) {
+        let used = self.bytes.load(Ordering::Relaxed).div_ceil(KIB);
+        let used = u32::try_from(used).unwrap_or(u32::MAX);
+        // A node whose runtime is gone counts nothing any more.
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
+        if used == 0 {
+            return;
+        }
+        let (counting, buckets) = (
+            Arc::clone(&self.counting),
+            std::mem::take(&mut self.buckets),
+        );
+        runtime.spawn(async move {
+            for (client, rate) in buckets {
+                counting.charge(&client, rate, used).await;
+            }
+        });
+    }
+}
+
+/// A body whose bytes are counted as they pass.
+struct WeighedBody {
+    body: Body,
+    tab: Arc<Tab>,
+}
+
+impl HttpBody for WeighedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(context);
+        if let Poll::Ready(Some(Ok(frame))) = &polled
+            && let Some(data) = frame.data_ref()
+        {
+            let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
+            self.tab.bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

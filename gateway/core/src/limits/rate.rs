@@ -1,0 +1,350 @@
+//! How often one client may ask, and telling it how it stands: a layer behind identity, in front of every route.
+//!
+//! Responsible for who counts as one client, and for which rate is its. Requests are counted by the cluster, so that a client gets no
+//! more by spreading them over nodes. What answers without a token answers without being counted. This file knows nothing of what
+//! is asked.
+//!
+//! # Source
+//! The fields `RateLimit-Limit`, `-Remaining`, `-Reset` and `-Policy`: draft-ietf-httpapi-ratelimit-headers-07.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
+use ultrakv_cluster::{Allowance, ClientKey, ClusterHandle};
+use ultrakv_config::{Rate, Settings};
+
+use super::quota::{Bucket, buckets, weigh};
+use crate::auth::{Caller, Door, Measure};
+use crate::problem::Problem;
+
+const LIMIT: HeaderName = HeaderName::from_static("ratelimit-limit");
+const REMAINING: HeaderName = HeaderName::from_static("ratelimit-remaining");
+const RESET: HeaderName = HeaderName::from_static("ratelimit-reset");
+const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
+
+/// Counter: requests beyond their client's rate. Labels: `door`, `service`.
+const LIMITED: &str = "ultrakv_rate_limited_total";
+
+/// Who counts requests.
+pub trait Counting: Send + Sync {
+    /// One more request of a client.
+    fn count<'a>(&'a self, client: &'a ClientKey, rate: Rate) -> BoxFuture<'a, Allowance>;
+
+    /// What a client has used already, which is owed where it was not there; and how the client stands then.
+    fn charge<'a>(
+        &'a self,
+        client: &'a ClientKey,
+        rate: Rate,
+        used: u32,
+    ) -> BoxFuture<'a, Allowance>;
+
+    /// What all clients of a service may ask together, when there is such a limit.
+    fn rate_of_all(&self, _service: &str) -> Option<Rate> {
+        None
+    }
+}
+
+impl Counting for ClusterHandle {
+    fn count<'a>(&'a self, client: &'a ClientKey, rate: Rate) -> BoxFuture<'a, Allowance> {
+        Box::pin(self.count_request(client, rate))
+    }
+
+    fn charge<'a>(
+        &'a self,
+        client: &'a ClientKey,
+        rate: Rate,
+        used: u32,
+    ) -> BoxFuture<'a, Allowance> {
+        Box::pin(self.count_used(client, rate, used))
+    }
+
+    fn rate_of_all(&self, service: &str) -> Option<Rate> {
+        let requests = self.quota(service).requests_per_minute_max?;
+        Some(Rate::per_minute(
+            u32::try_from(requests).unwrap_or(u32::MAX),
+        ))
+    }
+}
+
+/// The rates of one door.
+#[derive(Clone)]
+pub struct RateGate {
+    door: Door,
+    rates: Option<Arc<Rates>>,
+    counting: Arc<dyn Counting>,
+}
+
+/// One request, as it is counted.
+struct Claim {
+    service: String,
+    first: Bucket,
+    /// More that have to have room for it.
+    more: Vec<Bucket>,
+}
+
+/// The rates that the settings name.
+struct Rates {
+    service: Rate,
+    engine: Rate,
+    blocks: Rate,
+    admin: Rate,
+    services: BTreeMap<String, Rate>,
+}
+
+impl std::fmt::Debug for RateGate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "RateGate({})", self.door.name())
+    }
+}
+
+impl RateGate {
+    /// The rates of `door` as the settings ask for them.
+    pub fn new(door: Door, settings: &Settings, counting: Arc<dyn Counting>) -> Self {
+        let limits = &settings.limits;
+        let own = settings.services.iter();
+        let own = own.filter_map(|(name, service)| Some((name.clone(), service.rate?)));
+        let rates = Rates {
+            service: limits.service_rate,
+            engine: limits.engine_rate,
+            blocks: limits.block_rate,
+            admin: limits.admin_rate,
+            services: own.collect(),
+        };
+        Self {
+            door,
+            rates: limits.rates.then(|| Arc::new(rates)),
+            counting,
+        }
+    }
+
+    /// Whose request it is and which rate is its; none when nothing counts it.
+    fn claim(&self, request: &Request) -> Option<Claim> {
+        let rates = self.rates.as_ref()?;
+        let caller = request.extensions().get::<Caller>()?;
+        let mut own = buckets(caller, Measure::Requests).into_iter();
+        let first = own.next().unwrap_or_else(|| {
+            let (class, rate) = rates.of(self.door, request.uri().path(), &caller.service);
+            let client = client(class, &caller.service, caller.identity.as_str());
+            (client, rate)
+        });
+        Some(Claim {
+            service: caller.service.clone(),
+            first,
+            more: own.collect(),
+        })
+    }
+
+    /// Counts a request that came in at another service's door against the service of this one.
+    ///
+    /// # Errors
+    /// 429 beyond the rate of its clients, or of all of them together.
+    pub async fn count_passed(&self, caller: &Caller) -> Result<(), Problem> {
+        let (Some(rates), Door::Service(service)) = (&self.rates, self.door) else {
+            return Ok(());
+        };
+        let (class, rate) = rates.of(self.door, "", service);
+        // Rates of the caller's own hold in place of the service's, and were counted at the door.
+        let of_client = buckets(caller, Measure::Requests)
+            .is_empty()
+            .then(|| (client(class, service, caller.identity.as_str()), rate));
+        for (client, rate) in of_client.into_iter().chain(self.of_all(service)) {
+            let allowance = self.counting.count(&client, rate).await;
+            if !allowance.is_granted {
+                self.note_limited(service.to_owned());
+                return Err(beyond(rate, allowance));
+            }
+        }
+        Ok(())
+    }
+
+    /// The same rates at another door.
+    pub fn at(&self, door: Door) -> Self {
+        Self {
+            door,
+            ..self.clone()
+        }
+    }
+
+    fn of_all(&self, service: &str) -> Option<Bucket> {
+        let rate = self.counting.rate_of_all(service)?;
+        Some((client("all", service, ""), rate))
+    }
+
+    fn note_limited(&self, service: String) {
+        let labels = [("door", self.door.name().to_owned()), ("service", service)];
+        metrics::counter!(LIMITED, &labels).increment(1);
+    }
+
+    /// Counts a request against its client's rates, then against its service's; answers the one that decided, or else the one that has
+    /// least left.
+    async fn count(&self, claim: Claim) -> (Rate, Allowance) {
+        let Claim {
+            service,
+            first: (client, rate),
+            more,
+        } = claim;
+        let mut counted = (rate, self.counting.count(&client, rate).await);
+        for (client, rate) in more {
+            if !counted.1.is_granted {
+                break;
+            }
+            let allowance = self.counting.count(&client, rate).await;
+            if !allowance.is_granted || allowance.left < counted.1.left {
+                counted = (rate, allowance);
+            }
+        }
+        if counted.1.is_granted
+            && let Some((all, rate)) = self.of_all(&service)
+        {
+            let of_all = self.counting.count(&all, rate).await;
+            if !of_all.is_granted {
+                counted = (rate, of_all);
+            }
+        }
+        if !counted.1.is_granted {
+            self.note_limited(service);
+        }
+        counted
+    }
+}
+
+impl Rates {
+    /// The rate of a request, and the name of the bucket that it is counted in.
+    fn of(&self, door: Door, path: &str, service: &str) -> (&'static str, Rate) {
+        let (class, rate) = match door {
+            Door::Http if path.starts_with("/v1/kv/") => ("blocks", self.blocks),
+            Door::Http => ("engine", self.engine),
+            Door::Service(_) => ("service", self.service),
+            Door::Admin => return ("admin", self.admin),
+        };
+        (class, self.services.get(service).copied().unwrap_or(rate))
+    }
+}
+
+/// The layer itself.
+pub async fn hold(State(gate): State<RateGate>, request: Request, next: Next) -> Response {
+    let Some(claim) = gate.claim(&request) else {
+        return next.run(request).await;
+    };
+    let (rate, allowance) = gate.count(claim).await;
+    if !allowance.is_granted {
+        super::discard(request.into_body());
+        return beyond(rate, allowance).into_response();
+    }
+    let mut response = weigh(&gate.counting, request, next).await;
+    // Whom the rate of a service further in has refused is told of that one.
+    let is_ours = response.extensions().get::<Problem>().is_some();
+    if !(is_ours && response.headers().contains_key(LIMIT)) {
+        response.headers_mut().extend(standing(rate, allowance));
+    }
+    response
+}
+
+/// 429, with the time after which one more request is within the rate.
+fn beyond(rate: Rate, allowance: Allowance) -> Problem {
+    let told = format!("the rate of {rate} is used up");
+    let wait = u32::try_from(seconds(allowance.wait_ms)).unwrap_or(u32::MAX);
+    let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", told)
+        .hint("come back after the time in Retry-After; every answer says in RateLimit-Remaining how many requests are left")
+        .retry_after(wait.max(1));
+    let headers = standing(rate, allowance);
+    headers.iter().fold(problem, |problem, (name, value)| {
+        problem.header(name.clone(), value.clone())
+    })
+}
+
+/// What tells a client how it stands, whatever its request came to.
+fn standing(rate: Rate, allowance: Allowance) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    let policy = format!("{};w={}", rate.requests, rate.window.as_secs());
+    headers.insert(LIMIT, HeaderValue::from(rate.requests));
+    headers.insert(REMAINING, HeaderValue::from(allowance.left));
+    headers.insert(RESET, HeaderValue::from(seconds(allowance.full_ms)));
+    if let Ok(policy) = HeaderValue::from_str(&policy) {
+        headers.insert(POLICY, policy);
+    }
+    headers
+}
+
+const fn seconds(ms: u64) -> u64 {
+    ms.div_ceil(1_000)
+}
+
+/// What tells one client from another: whoever it proves to be, or else its address.
+pub fn client(class: &str, service: &str, identity: &str) -> ClientKey {
+    let mut hasher = blake3::Hasher::new_derive_key("ultrakv client of a rate v1");
+    for part in [class, service, identity] {
+        hasher.update(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_le_bytes());
+        hasher.update(part.as_bytes());
+    }
+    let mut key = [0; 16];
+    hasher.finalize_xof().fill(&mut key);
+    ClientKey(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::Word;
+
+    #[test]
+    fn whoever_asks_counts_apart_for_each_service_and_kind_of_request() {
+        let one = client("engine", "bul", "token ci");
+        assert_eq!(one, client("engine", "bul", "token ci"));
+        assert_ne!(one, client("engine", "bul", "address 10.0.0.1"));
+        assert_ne!(one, client("engine", "default", "token ci"));
+        assert_ne!(one, client("blocks", "bul", "token ci"));
+        assert_ne!(client("ab", "c", ""), client("a", "bc", ""));
+    }
+
+    #[test]
+    fn what_a_proof_allows_is_one_bucket_for_all_that_it_is_used_for() {
+        let (minute, day) = (Rate::per_minute(7), Rate::per_minute(9));
+        let of_requests = |rate: Rate| Word::Quota(rate.into());
+        let caller = |service: &str, name: &str| Caller {
+            identity: crate::auth::Identity::token(name),
+            scopes: Arc::new([minute, day].map(of_requests).into_iter().collect()),
+            ..Caller::itself(service)
+        };
+        let buckets = |caller: &Caller| buckets(caller, Measure::Requests);
+        let one = buckets(&caller("bul", "ci"));
+        assert_eq!((one.len(), one[0].1, one[1].1), (2, minute, day));
+        assert_ne!(one[0].0, one[1].0);
+        assert_eq!(one, buckets(&caller("default", "ci")));
+        assert_ne!(one[0].0, buckets(&caller("bul", "other"))[0].0);
+        assert!(buckets(&Caller::itself("bul")).is_empty());
+    }
+
+    #[test]
+    fn a_service_has_its_own_rate_and_blocks_another_than_the_model() {
+        let services = BTreeMap::from([("bul".to_owned(), Rate::per_minute(7))]);
+        let rates = Rates {
+            service: Rate::per_minute(4),
+            engine: Rate::per_minute(1),
+            blocks: Rate::per_minute(2),
+            admin: Rate::per_minute(3),
+            services,
+        };
+        let check = |door: Door, path: &str, service: &str, class: &str, requests: u32| {
+            let expected = (class, Rate::per_minute(requests));
+            assert_eq!(rates.of(door, path, service), expected, "{path}");
+        };
+        check(Door::Http, "/v1/chat/completions", "default", "engine", 1);
+        check(Door::Http, "/v1/kv/exists", "default", "blocks", 2);
+        check(Door::Http, "/v1/kv/exists", "bul", "blocks", 7);
+        check(Door::Admin, "/status", "bul", "admin", 3);
+        check(
+            Door::Service("export"),
+            "/v1/kv/exists",
+            "export",
+            "service",
+            4,
+        );
+        check(Door::Service("bul"), "/query", "bul", "service", 7);
+    }
+}

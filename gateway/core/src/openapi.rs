@@ -1,0 +1,359 @@
+//! The doors' own description: OpenAPI 3.1, made from the handlers themselves, and a page to read it with.
+//!
+//! A handler documents its request and its success; what every route has in common (failures, tokens, the request id) is added
+//! here once. The page needs nothing from the network: it is inside the binary.
+
+use axum::Extension;
+use axum::Router;
+use axum::body::Bytes;
+use axum::http::header;
+use axum::response::{IntoResponse, Redirect};
+use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
+use utoipa::openapi::security::{ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityScheme};
+use utoipa::openapi::{
+    Components, ContentBuilder, ObjectBuilder, Ref, RefOr, Required, ResponseBuilder,
+    SecurityRequirement, Type,
+};
+use utoipa::{Modify, OpenApi};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+use utoipa_swagger_ui::{Config, SwaggerUi};
+
+use crate::auth::signature::SIGNATURE;
+use crate::auth::{API_KEY, Door, SERVICE};
+use crate::limits::REQUEST_TIMEOUT;
+use crate::problem::{OpenAiError, OpenAiErrorBody, PROBLEM_JSON, ProblemBody, Shape};
+
+/// Failures that any route may answer with, and when.
+const FAILURES: [(&str, &str); 9] = [
+    (
+        "400",
+        "The request is wrong; `code` says how and `param` where.",
+    ),
+    ("403", "The caller may not do this here."),
+    ("408", "The body did not arrive in time."),
+    ("413", "The body is larger than the door takes."),
+    (
+        "421",
+        "The request names a host that is not this machine, and the door asks for no token.",
+    ),
+    (
+        "429",
+        "As much is in progress as may be; come back after `Retry-After`.",
+    ),
+    (
+        "500",
+        "A fault of the server; the log has the cause under the request's id.",
+    ),
+    (
+        "503",
+        "A part of the node is down or stopping; come back after `Retry-After`.",
+    ),
+    (
+        "504",
+        "The deadline passed before the answer was ready: the door's, or the seconds that the request gave in `x-request-timeout`.",
+    ),
+];
+
+/// What a route may answer with besides that has a name in its path.
+const NOT_THERE: [(&str, &str); 1] = [("404", "There is nothing of that name.")];
+
+/// What a route may answer with besides that reads a body.
+const NOT_READ: [(&str, &str); 1] = [(
+    "415",
+    "The body is of a type, or in an encoding, that the route does not read.",
+)];
+
+/// Where a description has the header that says how long a caller waits.
+pub const WAITS: &str = "#/components/parameters/RequestTimeout";
+
+/// Media types of bodies that are bytes.
+const BYTES: [&str; 2] = ["application/octet-stream", "application/vnd.ultrakv.blocks"];
+
+/// The document of the main HTTP door.
+#[derive(OpenApi)]
+#[openapi(
+    info(
+        title = "UltraKV",
+        description = "The cached process path, the OpenAI-compatible routes and the block API of one node. \
+            Errors are `application/problem+json` (RFC 9457) with a stable `code` and a `hint`; on the OpenAI routes \
+            they are that protocol's error object. Every answer carries `x-request-id`.",
+        license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT"),
+    ),
+    components(schemas(ProblemBody, OpenAiErrorBody, OpenAiError)),
+    modifiers(&Schemes, &Headers),
+    tags(
+        (name = "process", description = "Text in, text out, through the cache."),
+        (name = "openai", description = "The same path in OpenAI's protocol."),
+        (name = "cache", description = "Figures, health and clearing of the caller's cache."),
+        (name = "blocks", description = "K/V blocks by name, for inference engines. Bytes travel as octet streams, never in JSON."),
+        (name = "entries", description = "Small values by name, with a version and a time to live: linearizable for each name."),
+        (name = "webhooks", description = "Who is told when the tasks of a service end."),
+        (name = "auth", description = "Signing in, where a user file is configured."),
+        (name = "documentation", description = "This document. `/docs` shows it as a page."),
+    ),
+)]
+struct HttpDocument;
+
+/// The document of the admin door.
+#[derive(OpenApi)]
+#[openapi(
+    info(
+        title = "UltraKV admin",
+        description = "Health, metrics and the inside of one node, for operators. Health routes ask for no token; with a token \
+            file the others ask for a token with the scope `admin:read` or `admin:write`.",
+        license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT"),
+    ),
+    components(schemas(ProblemBody)),
+    modifiers(&Schemes, &Headers),
+    tags(
+        (name = "health", description = "For probes: short, and without a token."),
+        (name = "metrics", description = "Figures for Prometheus and for people."),
+        (name = "node", description = "What the node is and what it is doing."),
+        (name = "policy", description = "Which blocks give way next, and why."),
+        (name = "tokens", description = "Who may come in: tokens that every node of the cluster knows."),
+        (name = "quotas", description = "What each service may use of the cache, in the whole cluster."),
+        (name = "cluster", description = "Members and where the slots are; joining, draining, leaving, and the jobs that move slots."),
+        (name = "documentation", description = "This document. `/docs` shows it as a page."),
+    ),
+)]
+struct AdminDocument;
+
+/// How callers prove who they are.
+struct Schemes;
+
+impl Modify for Schemes {
+    fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
+        let components = document.components.get_or_insert_with(Components::new);
+        let bearer = HttpBuilder::new()
+            .scheme(HttpAuthScheme::Bearer)
+            .description(Some(
+                "A token of the cluster or of the token file; its scopes name the services it is for.",
+            ))
+            .build();
+        components.add_security_scheme("bearer", SecurityScheme::Http(bearer));
+        let in_header = |name: &str, text: &str| {
+            let value = ApiKeyValue::with_description(name.to_owned(), text.to_owned());
+            SecurityScheme::ApiKey(ApiKey::Header(value))
+        };
+        let api_key = in_header(API_KEY.as_str(), "The same token in a header of its own.");
+        components.add_security_scheme("api_key", api_key);
+        let signature = in_header(
+            SIGNATURE.as_str(),
+            "In place of a token: a signature of the request by a shared secret, with its key, time, nonce and digest beside it. \
+                docs/security.md shows how it is made.",
+        );
+        components.add_security_scheme("signature", signature);
+        let service = in_header(
+            SERVICE.as_str(),
+            "On a loopback door without a token file this alone names the calling service; with a token it chooses among its services. \
+                `default` when absent.",
+        );
+        components.add_security_scheme("loopback_service", service);
+    }
+}
+
+/// What any request may say in its head.
+struct Headers;
+
+impl Modify for Headers {
+    fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
+        let seconds = ObjectBuilder::new()
+            .schema_type(Type::Number)
+            .exclusive_minimum(Some(0_u32));
+        let waits = ParameterBuilder::new()
+            .name(REQUEST_TIMEOUT.as_str())
+            .parameter_in(ParameterIn::Header)
+            .required(Required::False)
+            .description(Some(
+                "How many seconds the caller waits for the answer, such as 2.5. It shortens the door's own bound and never lengthens it.",
+            ))
+            .schema(Some(seconds))
+            .build();
+        let components = document.components.get_or_insert_with(Components::new);
+        let parameters = &mut components.parameters;
+        parameters.insert("RequestTimeout".to_owned(), RefOr::T(waits));
+    }
+}
+
+/// The finished document, as it is sent.
+#[derive(Debug, Clone)]
+struct Document(Bytes);
+
+/// The description of this door.
+#[utoipa::path(
+    get,
+    path = "/openapi.json",
+    tag = "documentation",
+    responses((status = 200, description = "OpenAPI 3.1", body = serde_json::Value)),
+)]
+async fn openapi_json(Extension(Document(json)): Extension<Document>) -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "application/json")], json)
+}
+
+/// Leads to the page of this door, for whoever looks for it where FastAPI has its other one.
+#[utoipa::path(
+    get,
+    path = "/redoc",
+    tag = "documentation",
+    responses((status = 307, description = "The page is at `/docs/`.")),
+)]
+pub async fn redoc() -> Redirect {
+    // Relative, so that it holds behind a proxy that adds a path of its own.
+    Redirect::temporary("docs/")
+}
+
+/// An empty router that the routes of `door` are merged into, with their description.
+pub fn described<S: Clone + Send + Sync + 'static>(door: Door) -> OpenApiRouter<S> {
+    beginning(door)
+        .routes(routes!(openapi_json))
+        .routes(routes!(redoc))
+}
+
+/// An empty router with what the descriptions of all routes of `door` refer to.
+pub fn beginning<S: Clone + Send + Sync + 'static>(door: Door) -> OpenApiRouter<S> {
+    OpenApiRouter::with_openapi(match door {
+        Door::Http | Door::Service(_) => HttpDocument::openapi(),
+        Door::Admin => AdminDocument::openapi(),
+    })
+}
+
+/// Completes the description, adds the page, and hands out the router and the paths it has.
+pub fn finish<S: Clone + Send + Sync + 'static>(
+    door: Door,
+    router: OpenApiRouter<S>,
+) -> (Router<S>, Vec<String>) {
+    let (router, document) = parts(door, router);
+    let mut paths: Vec<String> = document.paths.paths.keys().cloned().collect();
+    paths.push("/docs".to_owned());
+    let json = document.to_pretty_json().unwrap_or_default();
+    let router = router
+        .merge(page())
+        .layer(Extension(Document(Bytes::from(json))));
+    (router, paths)
+}
+
+/// The routes, and their completed description.
+pub fn parts<S: Clone + Send + Sync + 'static>(
+    door: Door,
+    router: OpenApiRouter<S>,
+) -> (Router<S>, utoipa::openapi::OpenApi) {
+    let (router, mut document) = router.split_for_parts();
+    complete(door, &mut document);
+    (router, document)
+}
+
+/// The page that shows a door's `/openapi.json`.
+pub fn page() -> SwaggerUi {
+    SwaggerUi::new("/docs").config(Config::from("/openapi.json").validator_url("none"))
+}
+
+/// Adds what all routes have in common.
+fn complete(door: Door, document: &mut utoipa::openapi::OpenApi) {
+    for (path, item) in &mut document.paths.paths {
+        let shape = Shape::of(path);
+        let methods = [
+            ("get", &mut item.get),
+            ("put", &mut item.put),
+            ("post", &mut item.post),
+            ("delete", &mut item.delete),
+            ("head", &mut item.head),
+            ("patch", &mut item.patch),
+        ];
+        for (method, operation) in methods {
+            let Some(operation) = operation else {
+                continue;
+            };
+            operation.operation_id = Some(operation_id(method, path));
+            leave_bytes(operation);
+            if !door.is_public(path) {
+                let parameters = operation.parameters.get_or_insert_with(Vec::new);
+                parameters.push(RefOr::Ref(Ref::new(WAITS)));
+            }
+            add_failures(operation, shape, FAILURES);
+            if path.contains('{') {
+                add_failures(operation, shape, NOT_THERE);
+            }
+            if operation.request_body.is_some() {
+                add_failures(operation, shape, NOT_READ);
+            }
+            if !door.asks_proof(path) {
+                operation.security = Some(Vec::new());
+            } else {
+                add_failures(
+                    operation,
+                    shape,
+                    [("401", "The door asks for a token that it knows.")],
+                );
+                operation.security = Some(security(door));
+            }
+        }
+    }
+}
+
+/// A name that no other operation of a door has, as clients that are made from its document need it. Handlers' own names repeat.
+fn operation_id(method: &str, path: &str) -> String {
+    let words = path.split(|letter: char| !letter.is_ascii_alphanumeric());
+    let words = words.filter(|word| !word.is_empty());
+    let words: Vec<&str> = std::iter::once(method).chain(words).collect();
+    words.join("_")
+}
+
+/// Takes the schema of bytes away: it is made of `Vec<u8>`, and says that a list of numbers is sent.
+fn leave_bytes(operation: &mut Operation) {
+    let sent = operation.request_body.iter_mut();
+    let sent = sent.filter_map(|body| match body {
+        RefOr::T(body) => Some(&mut body.content),
+        RefOr::Ref(_) => None,
+    });
+    let answered = operation.responses.responses.values_mut();
+    let answered = answered.filter_map(|response| match response {
+        RefOr::T(response) => Some(&mut response.content),
+        RefOr::Ref(_) => None,
+    });
+    for (media_type, content) in sent.flatten().chain(answered.flatten()) {
+        if BYTES.contains(&media_type.as_str())
+            && let RefOr::T(content) = content
+        {
+            content.schema = None;
+        }
+    }
+}
+
+/// Adds the failures that the handler did not describe itself.
+fn add_failures<const N: usize>(
+    operation: &mut Operation,
+    shape: Shape,
+    failures: [(&str, &str); N],
+) {
+    let (media_type, schema) = match shape {
+        Shape::Problem => (PROBLEM_JSON, "Problem"),
+        Shape::OpenAi => ("application/json", "OpenAiErrorBody"),
+    };
+    for (status, when) in failures {
+        let content = ContentBuilder::new()
+            .schema(Some(Ref::from_schema_name(schema)))
+            .build();
+        let response = ResponseBuilder::new()
+            .description(when)
+            .content(media_type, content)
+            .build();
+        let responses = &mut operation.responses.responses;
+        responses
+            .entry(status.to_owned())
+            .or_insert(RefOr::T(response));
+    }
+}
+
+/// Any one of these lets a caller in.
+fn security(door: Door) -> Vec<SecurityRequirement> {
+    let schemes: &[&str] = match door {
+        Door::Http | Door::Service(_) => &["bearer", "api_key", "signature", "loopback_service"],
+        Door::Admin => &["bearer", "api_key", "signature"],
+    };
+    let none: [String; 0] = [];
+    schemes
+        .iter()
+        .map(|scheme| SecurityRequirement::new(*scheme, none.clone()))
+        .collect()
+}

@@ -1,0 +1,212 @@
+//! Why a call to somebody else came to nothing, or why its target cannot be called at all.
+//!
+//! Errors name targets by the operator's names. What a server or the network said about it is for the log.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use thiserror::Error;
+
+use crate::problem::Problem;
+
+/// A call without an answer.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum OutboundError {
+    /// Settings name no such target.
+    #[error("`{target}` is no configured target")]
+    UnknownTarget {
+        /// The name asked for.
+        target: String,
+    },
+    /// The URL lies in no configured target.
+    #[error("the URL lies in no configured target")]
+    NotConfigured,
+    /// The path leads out of the target.
+    #[error("the path leads out of `{target}`")]
+    Outside {
+        /// The target's name.
+        target: String,
+    },
+    /// The target's name stands for addresses only that it may not lie at.
+    #[error("`{target}` is at an address that it may not lie at")]
+    Forbidden {
+        /// The target's name.
+        target: String,
+    },
+    /// It has failed so often that it is left alone for now.
+    #[error("`{target}` keeps failing and is left alone for now")]
+    Open {
+        /// The target's name.
+        target: String,
+        /// How long until somebody may ask again.
+        pause: Duration,
+    },
+    /// As many calls are in progress as may be.
+    #[error("as many calls to `{target}` are in progress as may be")]
+    Busy {
+        /// The target's name.
+        target: String,
+    },
+    /// No connection came about; nothing was sent.
+    #[error("`{target}` cannot be reached")]
+    Unreachable {
+        /// The target's name.
+        target: String,
+    },
+    /// It said nothing for too long.
+    #[error("`{target}` did not answer in time")]
+    Silent {
+        /// The target's name.
+        target: String,
+    },
+    /// The connection ended in the middle of a request or its answer.
+    #[error("`{target}` broke off")]
+    Broken {
+        /// The target's name.
+        target: String,
+    },
+    /// The answer is longer than is taken from it.
+    #[error("the answer of `{target}` is longer than {bytes_max} bytes")]
+    TooLong {
+        /// The target's name.
+        target: String,
+        /// The most that is taken.
+        bytes_max: u64,
+    },
+}
+
+impl OutboundError {
+    /// A stable, machine-readable name.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::UnknownTarget { .. } => "target_unknown",
+            Self::NotConfigured => "target_not_configured",
+            Self::Outside { .. } => "target_path",
+            Self::Forbidden { .. } => "target_forbidden",
+            Self::Open { .. } => "target_left_alone",
+            Self::Busy { .. } => "target_busy",
+            Self::Unreachable { .. } => "target_unreachable",
+            Self::Silent { .. } => "target_silent",
+            Self::Broken { .. } => "target_broke_off",
+            Self::TooLong { .. } => "target_answer_too_long",
+        }
+    }
+
+    /// What can be done about it.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::UnknownTarget { .. } | Self::NotConfigured => {
+                "calls go to servers under outbound.targets only, and callers may name those with `system: true`"
+            }
+            Self::Outside { .. } => "paths go below the target's url; `..` cannot leave it",
+            Self::Forbidden { .. } => {
+                "where it is right that it lies in a private network, list that under the target's networks"
+            }
+            Self::Open { .. } | Self::Unreachable { .. } | Self::Broken { .. } => {
+                "retry after the time in Retry-After; /v1/outbound on the admin door tells how the target is doing"
+            }
+            Self::Busy { .. } => {
+                "retry after the time in Retry-After, or raise the target's calls_max"
+            }
+            Self::Silent { .. } => "retry, or raise the target's timeout",
+            Self::TooLong { .. } => "ask for less, or raise the target's answer_bytes_max",
+        }
+    }
+
+    /// Whether nothing was sent, so that any call may be sent again.
+    pub(crate) const fn is_unsent(&self) -> bool {
+        matches!(self, Self::Unreachable { .. })
+    }
+
+    /// Whether the same call may succeed shortly.
+    pub const fn is_passing(&self) -> bool {
+        matches!(
+            self,
+            Self::Unreachable { .. } | Self::Silent { .. } | Self::Broken { .. }
+        )
+    }
+
+    /// The HTTP status that a caller is told of it with.
+    const fn status(&self) -> StatusCode {
+        match self {
+            Self::UnknownTarget { .. } => StatusCode::NOT_FOUND,
+            Self::NotConfigured | Self::Outside { .. } => StatusCode::BAD_REQUEST,
+            Self::Open { .. } | Self::Busy { .. } => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Silent { .. } => StatusCode::GATEWAY_TIMEOUT,
+            Self::Forbidden { .. }
+            | Self::Unreachable { .. }
+            | Self::Broken { .. }
+            | Self::TooLong { .. } => StatusCode::BAD_GATEWAY,
+        }
+    }
+
+    /// Seconds after which a retry makes sense, where it does.
+    fn retry_after_s(&self) -> Option<u32> {
+        match self {
+            Self::Open { pause, .. } => {
+                let seconds = pause.as_millis().div_ceil(1_000).max(1);
+                Some(u32::try_from(seconds).unwrap_or(u32::MAX))
+            }
+            Self::Busy { .. } | Self::Unreachable { .. } | Self::Broken { .. } => Some(1),
+            _ => None,
+        }
+    }
+}
+
+impl From<OutboundError> for Problem {
+    fn from(error: OutboundError) -> Self {
+        let problem = Self::new(error.status(), error.code(), error.to_string());
+        let problem = problem.hint(error.hint());
+        match error.retry_after_s() {
+            Some(seconds) => problem.retry_after(seconds),
+            None => problem,
+        }
+    }
+}
+
+/// Why a node cannot call a target of its settings at all.
+#[derive(Debug, Error)]
+pub enum TargetError {
+    /// Its token cannot be read.
+    #[error("the token file of target `{target}` cannot be used: {reason}")]
+    Token {
+        /// The target's name.
+        target: String,
+        /// What is wrong with the file.
+        reason: String,
+    },
+    /// The secrets that its messages are signed with cannot be read.
+    #[error("the secret file of target `{target}` cannot be used: {reason}")]
+    Secret {
+        /// The target's name.
+        target: String,
+        /// What is wrong with the file.
+        reason: String,
+    },
+    /// TLS cannot be set up for it.
+    #[error("calls to target `{target}` cannot be set up: {reason}")]
+    Setup {
+        /// The target's name.
+        target: String,
+        /// What the library said.
+        reason: String,
+    },
+}
+
+impl TargetError {
+    /// What the operator can do.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Token { .. } => "the file holds one line: the token that the server is shown",
+            Self::Secret { .. } => {
+                "the file holds one line: `whsec_` and what `openssl rand -base64 32` prints"
+            }
+            Self::Setup { .. } => {
+                "https needs the system's certificates (Debian: ca-certificates), or SSL_CERT_FILE"
+            }
+        }
+    }
+}

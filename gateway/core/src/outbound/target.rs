@@ -1,0 +1,591 @@
+//! One server that a node may call: its address, its connections, its bounds and how it has been doing.
+
+use std::error::Error as _;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
+use reqwest::{Client, redirect};
+use serde::Serialize;
+use tokio::sync::Semaphore;
+use ultrakv_actors::Entropy;
+use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_config::TargetSettings;
+use url::Url;
+use utoipa::ToSchema;
+
+use super::address::Reach;
+use super::breaker::{Breaker, Breakers, Circuit};
+use super::call::{Body, Call, Reply};
+use super::error::{OutboundError, TargetError};
+use super::resolver::{Forbidden, Resolver};
+use super::sign::Secrets;
+
+/// How long a connection may take to come about. A server in reach needs milliseconds, one across an ocean a few hundred.
+const CONNECT_WITHIN: Duration = Duration::from_secs(3);
+/// The part of its own timeout that a server must have had before its silence says something of it, and not of a caller who chose to
+/// wait for less; as a divisor.
+const HEARD_PART: u32 = 2;
+/// The pause before the first repeat; it doubles with each.
+const REPEAT_MS_MIN: u64 = 50;
+/// The longest pause between two repeats; whoever is away for longer is the circuit's business.
+const REPEAT_MS_MAX: u64 = 2_000;
+/// Connections kept for the next call.
+const IDLE_MAX: usize = 32;
+/// More than any token has.
+const TOKEN_BYTES_MAX: usize = 8_192;
+
+/// A server that may be called. Cheap to clone; clones share its connections, its places and its circuit.
+#[derive(Clone, Debug)]
+pub struct Target {
+    inner: Arc<Inner>,
+    /// The circuit of a place on it that has one of its own.
+    apart: Option<Arc<Mutex<Breaker>>>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    name: String,
+    url: Url,
+    client: Client,
+    token: Option<HeaderValue>,
+    secrets: Secrets,
+    timeout: Duration,
+    retries: u32,
+    calls_max: u32,
+    answer_bytes_max: u64,
+    is_system: bool,
+    places: Arc<Semaphore>,
+    breaker: Mutex<Breaker>,
+    breakers_apart: Mutex<Breakers>,
+    calls: AtomicU64,
+    failures: AtomicU64,
+    repeats: AtomicU64,
+    refused: AtomicU64,
+    last_error: Mutex<Option<&'static str>>,
+    clock: Clock,
+    entropy: Entropy,
+}
+
+/// How a target has been doing since the node started.
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub struct TargetReport {
+    /// Its name in the settings.
+    #[schema(example = "vllm-0")]
+    pub name: String,
+    /// Where calls to it begin.
+    #[schema(example = "http://10.0.0.7:8000/")]
+    pub url: String,
+    /// `closed`: calls go through. `open`: it keeps failing and is left alone. `probing`: one call finds out whether it is back.
+    #[schema(value_type = String, example = "closed")]
+    pub circuit: Circuit,
+    /// Milliseconds until somebody may ask again; 0 where that is now.
+    pub pause_ms: u64,
+    /// Calls in progress.
+    pub in_progress: usize,
+    /// Calls sent, repeats included.
+    pub calls: u64,
+    /// Of these, without an answer or with one of its own faults (5xx).
+    pub failures: u64,
+    /// Calls sent again.
+    pub repeats: u64,
+    /// Calls not sent, because its circuit was open or as many were in progress as may be.
+    pub refused: u64,
+    /// The code of its last failure.
+    #[schema(example = "target_unreachable")]
+    pub last_error: Option<&'static str>,
+}
+
+impl Target {
+    /// A target that may lie where its settings say.
+    pub(super) fn new(
+        name: &str,
+        settings: &TargetSettings,
+        around: (Clock, Entropy),
+    ) -> Result<Self, TargetError> {
+        let url = settings.url.clone().ok_or_else(|| TargetError::Setup {
+            target: name.to_owned(),
+            reason: "it has no url".to_owned(),
+        })?;
+        let reach = Reach::new(&url, &settings.networks);
+        Self::within_reach(name, (url, reach), settings, around)
+    }
+
+    pub(super) fn within_reach(
+        name: &str,
+        (url, reach): (Url, Reach),
+        settings: &TargetSettings,
+        (clock, entropy): (Clock, Entropy),
+    ) -> Result<Self, TargetError> {
+        let setup = |reason: String| TargetError::Setup {
+            target: name.to_owned(),
+            reason,
+        };
+        let reach = Arc::new(reach);
+        let client = Client::builder()
+            .dns_resolver(Resolver { reach })
+            // What the environment says about proxies would lead calls past the rule on addresses.
+            .no_proxy()
+            .redirect(redirect::Policy::none())
+            .referer(false)
+            .user_agent(concat!("ultrakv/", env!("CARGO_PKG_VERSION")))
+            .pool_max_idle_per_host(IDLE_MAX)
+            .connect_timeout(CONNECT_WITHIN.min(settings.timeout))
+            .read_timeout(settings.timeout);
+        let client = if url.scheme() == "https" {
+            client.https_only(true)
+        } else {
+            // Without TLS nobody needs the system's certificates, which small images lack.
+            client.tls_certs_only([])
+        };
+        let client = client.build().map_err(|error| setup(with_causes(&error)))?;
+        let token = settings.token_file.as_deref().map(token).transpose();
+        let secrets = settings.secret_file.as_deref().map(Secrets::read);
+        let inner = Inner {
+            name: name.to_owned(),
+            url,
+            client,
+            token: token.map_err(|reason| TargetError::Token {
+                target: name.to_owned(),
+                reason,
+            })?,
+            secrets: secrets
+                .transpose()
+                .map_err(|reason| TargetError::Secret {
+                    target: name.to_owned(),
+                    reason,
+                })?
+                .unwrap_or_default(),
+            timeout: settings.timeout,
+            retries: settings.retries,
+            calls_max: settings.calls_max,
+            answer_bytes_max: settings.answer_bytes_max,
+            is_system: settings.system,
+            places: Arc::new(Semaphore::new(places(settings.calls_max))),
+            breaker: Mutex::new(Breaker::new()),
+            breakers_apart: Mutex::default(),
+            calls: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+            repeats: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+            last_error: Mutex::new(None),
+            clock,
+            entropy,
+        };
+        let target = Self {
+            inner: Arc::new(inner),
+            apart: None,
+        };
+        target.show_circuit(Circuit::Closed);
+        Ok(target)
+    }
+
+    /// The same server by a circuit of its own, for a place on it that somebody else chose: what fails there closes the rest to nobody. Equal
+    /// names have the same.
+    pub fn apart(&self, place: &str) -> Self {
+        Self {
+            inner: Arc::clone(&self.inner),
+            apart: Some(self.inner.breakers_apart.lock().of(place)),
+        }
+    }
+
+    fn breaker(&self) -> &Mutex<Breaker> {
+        self.apart.as_deref().unwrap_or(&self.inner.breaker)
+    }
+
+    /// Its name in the settings.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.inner.name
+    }
+
+    /// Where calls to it begin.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        self.inner.url.as_str()
+    }
+
+    /// Whether callers may name it, where a service lets them name somebody.
+    #[must_use]
+    pub fn is_system(&self) -> bool {
+        self.inner.is_system
+    }
+
+    /// Whether the path of its URL ends like this.
+    #[must_use]
+    pub fn ends_with(&self, path: &str) -> bool {
+        self.inner.url.path().trim_end_matches('/').ends_with(path)
+    }
+
+    /// Whether a call would be sent now, as far as its circuit is concerned.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        let now = self.inner.clock.now();
+        self.breaker().lock().would_admit(now)
+    }
+
+    /// Calls in progress.
+    #[must_use]
+    pub fn in_progress(&self) -> usize {
+        places(self.inner.calls_max).saturating_sub(self.inner.places.available_permits())
+    }
+
+    /// How it has been doing.
+    #[must_use]
+    pub fn report(&self) -> TargetReport {
+        let inner = &self.inner;
+        let breaker = self.breaker().lock().clone();
+        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let pause = breaker.pause(inner.clock.now());
+        TargetReport {
+            name: inner.name.clone(),
+            url: inner.url.to_string(),
+            circuit: breaker.circuit(),
+            pause_ms: u64::try_from(pause.as_millis()).unwrap_or(u64::MAX),
+            in_progress: self.in_progress(),
+            calls: count(&inner.calls),
+            failures: count(&inner.failures),
+            repeats: count(&inner.repeats),
+            refused: count(&inner.refused),
+            last_error: *inner.last_error.lock(),
+        }
+    }
+
+    /// Calls, and calls again where that is harmless: a call that was never sent, or one that may be repeated when the server is
+    /// away or says that it is busy. Pauses between grow, and no two callers keep step.
+    ///
+    /// # Errors
+    /// [`OutboundError`] of the last attempt. An answer of any status is an answer.
+    pub async fn call(&self, call: &Call) -> Result<Reply, OutboundError> {
+        let mut repeats = 0;
+        loop {
+            let outcome = self.call_once(call).await;
+            let (again, asked) = match &outcome {
+                Ok(reply) if is_passing(reply.status) => (call.repeatable, reply.retry_after()),
+                Ok(_) => (false, None),
+                Err(error) => (
+                    error.is_unsent() || call.repeatable && error.is_passing(),
+                    None,
+                ),
+            };
+            if !again || repeats >= self.inner.retries || !self.is_available() {
+                return outcome;
+            }
+            let pause = self.pause(repeats).max(asked.unwrap_or_default());
+            let left = self.inner.clock.remaining(call.deadline);
+            if pause > Duration::from_millis(REPEAT_MS_MAX) || pause >= left {
+                return outcome;
+            }
+            drop(outcome);
+            repeats += 1;
+            self.inner.repeats.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Calls, once.
+    ///
+    /// # Errors
+    /// [`OutboundError`]. An answer of any status is an answer.
+    pub async fn call_once(&self, call: &Call) -> Result<Reply, OutboundError> {
+        let inner = &self.inner;
+        let url = self.url_of(&call.path)?;
+        let refused = |error| {
+            inner.refused.fetch_add(1, Ordering::Relaxed);
+            error
+        };
+        let place = Arc::clone(&inner.places).try_acquire_owned();
+        let target = || inner.name.clone();
+        let place = place.map_err(|_| refused(OutboundError::Busy { target: target() }))?;
+        let admitted = self.breaker().lock().admit(inner.clock.now());
+        admitted.map_err(|pause| {
+            refused(OutboundError::Open {
+                target: target(),
+                pause,
+            })
+        })?;
+        let attempt = Attempt {
+            target: self,
+            ended: false,
+        };
+        inner.calls.fetch_add(1, Ordering::Relaxed);
+        let mut request = inner.client.request(call.method.clone(), url);
+        request = request.headers(crate::edge::onward());
+        request = request.headers(call.headers.clone());
+        if let Some(token) = &inner.token {
+            // In place of a caller's: of two tokens a server may take either.
+            let token = (header::AUTHORIZATION, token.clone());
+            request = request.headers(HeaderMap::from_iter([token]));
+        }
+        if let Some(id) = &call.message {
+            let now_seconds = inner.clock.unix().seconds();
+            let secrets = call.secrets.as_ref().unwrap_or(&inner.secrets);
+            request = request.headers(secrets.sign(id, now_seconds, &call.body));
+        }
+        if !call.body.is_empty() {
+            request = request.body(call.body.clone());
+        }
+        let response = self.within(call.deadline, request.send()).await;
+        let response = attempt.end(response)?;
+        Ok(Reply {
+            status: response.status(),
+            headers: response.headers().clone(),
+            body: Body {
+                response,
+                target: self.clone(),
+                deadline: call.deadline,
+                left: inner.answer_bytes_max,
+                _place: place,
+            },
+        })
+    }
+
+    /// Waits for the client until the deadline, and takes note of what it fails with.
+    pub(super) async fn within<T>(
+        &self,
+        deadline: Deadline,
+        work: impl Future<Output = reqwest::Result<T>>,
+    ) -> Result<T, OutboundError> {
+        let left = self.inner.clock.remaining(deadline);
+        let error = match tokio::time::timeout(left, work).await {
+            Ok(Ok(done)) => return Ok(done),
+            // The URL may hold what a caller asked for.
+            Ok(Err(error)) => self.told(&error.without_url()),
+            Err(_elapsed) => {
+                let target = self.inner.name.clone();
+                if left < self.inner.timeout / HEARD_PART {
+                    // Or whoever is in a hurry, sends requests slowly or reads answers slowly could take the server from everybody.
+                    let now = self.inner.clock.now();
+                    self.change(|breaker| breaker.given_up(now));
+                    return Err(OutboundError::Silent { target });
+                }
+                OutboundError::Silent { target }
+            }
+        };
+        self.failed(error.code());
+        Err(error)
+    }
+
+    pub(super) fn too_long(&self) -> OutboundError {
+        OutboundError::TooLong {
+            target: self.inner.name.clone(),
+            bytes_max: self.inner.answer_bytes_max,
+        }
+    }
+
+    /// What the client's error means. Its words, which may hold addresses, go to the log.
+    fn told(&self, error: &reqwest::Error) -> OutboundError {
+        let target = self.inner.name.clone();
+        tracing::warn!(target_name = %target, reason = %with_causes(error), "a call failed");
+        let mut cause = error.source();
+        while let Some(inner) = cause {
+            if inner.is::<Forbidden>() {
+                return OutboundError::Forbidden { target };
+            }
+            cause = inner.source();
+        }
+        if error.is_connect() {
+            OutboundError::Unreachable { target }
+        } else if error.is_timeout() {
+            OutboundError::Silent { target }
+        } else {
+            OutboundError::Broken { target }
+        }
+    }
+
+    fn failed(&self, code: &'static str) {
+        let inner = &self.inner;
+        inner.failures.fetch_add(1, Ordering::Relaxed);
+        *inner.last_error.lock() = Some(code);
+        count_call(&inner.name, code);
+        self.change(|breaker| breaker.failed(inner.clock.now()));
+    }
+
+    /// Changes the breaker, and tells of it when the circuit changed.
+    fn change(&self, change: impl FnOnce(&mut Breaker)) {
+        let mut breaker = self.breaker().lock();
+        let before = breaker.circuit();
+        change(&mut breaker);
+        let after = breaker.circuit();
+        drop(breaker);
+        if before != after {
+            let name = &self.inner.name;
+            let is_apart = self.apart.is_some();
+            tracing::warn!(target_name = %name, is_apart, circuit = after.name(), "a circuit changed");
+            if !is_apart {
+                self.show_circuit(after);
+            }
+        }
+    }
+
+    fn show_circuit(&self, circuit: Circuit) {
+        let open = if circuit == Circuit::Closed { 0.0 } else { 1.0 };
+        metrics::gauge!("ultrakv_outbound_circuit_open", "target" => self.inner.name.clone())
+            .set(open);
+    }
+
+    /// A path below the target's URL, as a whole URL.
+    fn url_of(&self, path: &str) -> Result<Url, OutboundError> {
+        let base = self.inner.url.as_str().trim_end_matches('/');
+        let slash = if path.is_empty() || path.starts_with(['/', '?']) {
+            ""
+        } else {
+            "/"
+        };
+        let url = Url::parse(&format!("{base}{slash}{path}")).ok();
+        // The parser has resolved every `..` by now.
+        url.filter(|url| self.place_of(url).is_some())
+            .ok_or_else(|| OutboundError::Outside {
+                target: self.inner.name.clone(),
+            })
+    }
+
+    /// What a URL adds to the target's, if it lies below it, however either is written.
+    pub(super) fn place_of(&self, url: &Url) -> Option<String> {
+        let own = &self.inner.url;
+        let (path, own_path) = (normal(url.path()), normal(own.path()));
+        let same = url.scheme() == own.scheme()
+            && url.host() == own.host()
+            && url.port_or_known_default() == own.port_or_known_default()
+            && url.username().is_empty()
+            && url.password().is_none();
+        let rest = path.strip_prefix(own_path.trim_end_matches('/'))?;
+        if !same || !(rest.is_empty() || rest.starts_with('/')) || climbs(rest) {
+            return None;
+        }
+        Some(match url.query() {
+            Some(query) => format!("{rest}?{query}"),
+            None => rest.to_owned(),
+        })
+    }
+
+    /// The pause before a repeat: half of it grows, half of it is chance.
+    fn pause(&self, repeats: u32) -> Duration {
+        let whole = REPEAT_MS_MIN
+            .checked_shl(repeats)
+            .map_or(REPEAT_MS_MAX, |pause| pause.min(REPEAT_MS_MAX));
+        let chance = self.inner.entropy.draw().map_or(0, u64::from_le_bytes);
+        Duration::from_millis(whole / 2 + chance % (whole / 2 + 1))
+    }
+}
+
+/// One call that the breaker let through. However it ends, the breaker is told.
+struct Attempt<'a> {
+    target: &'a Target,
+    ended: bool,
+}
+
+impl Attempt<'_> {
+    fn end(
+        mut self,
+        response: Result<reqwest::Response, OutboundError>,
+    ) -> Result<reqwest::Response, OutboundError> {
+        self.ended = true;
+        let response = response?;
+        let status = response.status();
+        // What a server has never learnt to do says nothing of its health.
+        if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
+            self.target.failed("target_fault");
+        } else {
+            count_call(&self.target.inner.name, "answered");
+            self.target.change(Breaker::succeeded);
+        }
+        Ok(response)
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if !self.ended {
+            let now = self.target.inner.clock.now();
+            self.target.change(|breaker| breaker.given_up(now));
+        }
+    }
+}
+
+fn count_call(target: &str, outcome: &'static str) {
+    let labels = [
+        ("target", target.to_owned()),
+        ("outcome", outcome.to_owned()),
+    ];
+    metrics::counter!("ultrakv_outbound_calls_total", &labels).increment(1);
+}
+
+/// Whether an answer says "not now" rather than "no".
+fn is_passing(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 429 | 502 | 503 | 504)
+}
+
+/// A path in the one form that all its spellings have in common: `%6fwn` is `own`, and `%2f` is `%2F`.
+///
+/// # Source
+/// RFC 3986, sections 6.2.2.1 and 6.2.2.2.
+fn normal(path: &str) -> String {
+    let mut parts = path.split('%');
+    let mut normal = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let escape = part.split_at_checked(2);
+        let escape =
+            escape.filter(|(digits, _)| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
+        let Some((digits, rest)) = escape else {
+            normal.push('%');
+            normal.push_str(part);
+            continue;
+        };
+        match u8::from_str_radix(digits, 16) {
+            Ok(byte) if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => {
+                normal.push(char::from(byte));
+            }
+            _ => {
+                normal.push('%');
+                normal.push_str(&digits.to_ascii_uppercase());
+            }
+        }
+        normal.push_str(rest);
+    }
+    normal
+}
+
+/// Whether a path leads upwards for a server that reads slashes which were written otherwise, or that takes what stands behind a `;` for no
+/// part of a name, as many in Java do. Those that stand as they are have been followed by the parser.
+fn climbs(path: &str) -> bool {
+    let read: Vec<u8> = percent_decode_str(path).collect();
+    let mut parts = read.split(|byte| b"/\\".contains(byte));
+    parts.any(|part| part == b".." || part.starts_with(b"..;"))
+}
+
+fn places(calls_max: u32) -> usize {
+    usize::try_from(calls_max).unwrap_or(usize::MAX)
+}
+
+/// The header that shows the token of a file.
+fn token(path: &Path) -> Result<HeaderValue, String> {
+    let text = fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let token = text.trim();
+    let plain = !token.is_empty()
+        && token.len() <= TOKEN_BYTES_MAX
+        && token.bytes().all(|byte| byte.is_ascii_graphic());
+    let header = HeaderValue::from_str(&format!("Bearer {token}"));
+    let mut header = header
+        .ok()
+        .filter(|_| plain)
+        .ok_or("it does not hold one token")?;
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+/// An error and everything behind it, for the log.
+fn with_causes(error: &dyn std::error::Error) -> String {
+    let mut told = error.to_string();
+    let mut cause = error.source();
+    while let Some(inner) = cause {
+        told = format!("{told}: {inner}");
+        cause = inner.source();
+    }
+    told
+}

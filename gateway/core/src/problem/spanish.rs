@@ -1,0 +1,68 @@
+//! What each kind of problem, and each fault of a task, is called in Spanish, and what its caller can do: a line of `spanish.txt` for every code, which the test of
+//! the chapter on errors holds it to. It must never know how an answer travels.
+//!
+//! A text that ends in a colon goes on with the words that were made for this very request, so that no name and no figure is lost.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+/// Code, what happened, what to do.
+const LINES: &str = include_str!("spanish.txt");
+
+static TEXTS: LazyLock<BTreeMap<&str, [&str; 2]>> = LazyLock::new(|| {
+    let texts = LINES.lines().filter_map(|line| {
+        let (code, texts) = line.split_once(" | ")?;
+        let (detail, hint) = texts.split_once(" | ")?;
+        Some((code, [detail, hint]))
+    });
+    texts.collect()
+});
+
+/// Detail and hint of a problem in Spanish; nothing for a code that has no line.
+pub fn said(code: &str, [detail, hint]: [&str; 2]) -> Option<[String; 2]> {
+    let [what, advice] = TEXTS.get(code)?;
+    Some([joined(what, detail), joined(advice, hint)])
+}
+
+fn joined(text: &str, words: &str) -> String {
+    match text.strip_suffix(':') {
+        None => text.to_owned(),
+        Some("") => words.to_owned(),
+        Some(_) => format!("{text} {words}"),
+    }
+}
+
+/// The codes that have a line.
+#[cfg(test)]
+pub(super) fn codes() -> impl Iterator<Item = &'static str> {
+    TEXTS.keys().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_made_for_a_request_stays_in_its_words() {
+        let check = |code: &str, detail: &str, hint: &str| {
+            let told = said(code, ["larger than 9 bytes", "did you mean x?"]);
+            assert_eq!(told, Some([detail.to_owned(), hint.to_owned()]));
+        };
+        check(
+            "body_too_large",
+            "el cuerpo es demasiado grande: larger than 9 bytes",
+            "envíe menos de una vez, o suba limits.body_bytes_max",
+        );
+        check(
+            "route_unknown",
+            "no existe esa ruta: larger than 9 bytes",
+            "did you mean x?",
+        );
+        check(
+            "task_not_paused",
+            "la tarea no está en pausa",
+            "páusela primero",
+        );
+        assert_eq!(said("of_another_house", ["", ""]), None);
+    }
+}

@@ -1,0 +1,180 @@
+//! TLS at a door: certificates from files, read again when they change, without a connection lost.
+//!
+//! A connection keeps the certificate that it began with. TLS 1.3 only. It must never know who is let in: a certificate of a client
+//! proves that it may talk to the door, a token what it may do there.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use thiserror::Error;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::CancellationToken;
+use ultrakv_config::TlsSettings;
+
+use crate::followed::Followed;
+use crate::problem::{PROBLEM_JSON, Problem};
+
+/// The first byte of every TLS connection: a record of the handshake.
+const HANDSHAKE: u8 = 22;
+
+/// Why a door has no TLS although it was asked for.
+#[derive(Debug, Error)]
+pub enum TlsError {
+    /// A file cannot be read, or does not hold what it should.
+    #[error("{path} holds no {what}: {reason}", path = .path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What was looked for.
+        what: &'static str,
+        /// What is wrong.
+        reason: String,
+    },
+    /// Certificate, key and authority do not fit together.
+    #[error("the certificate {path} cannot be used: {reason}", path = .path.display())]
+    Refused {
+        /// The certificate.
+        path: PathBuf,
+        /// What the library said.
+        reason: String,
+    },
+}
+
+impl TlsError {
+    /// The stable name of this kind of error.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::File { .. } => "tls_file",
+            Self::Refused { .. } => "tls_refused",
+        }
+    }
+
+    /// What the operator can do.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::File { .. } => {
+                "name PEM files that this user may read: the certificate with its chain, and its key"
+            }
+            Self::Refused { .. } => {
+                "is this the key of this certificate, and is the certificate for a server?"
+            }
+        }
+    }
+}
+
+/// The TLS of a door.
+#[derive(Debug, Clone)]
+pub struct Tls(Arc<Followed<ServerConfig>>);
+
+impl Tls {
+    /// Reads the files; `key` is the setting that names the certificate.
+    ///
+    /// # Errors
+    /// [`TlsError`], for the operator to mend.
+    pub fn read(key: &'static str, settings: &TlsSettings) -> Result<Self, TlsError> {
+        let mut files = vec![settings.cert.clone(), settings.key.clone()];
+        files.extend(settings.client_ca.clone());
+        let settings = settings.clone();
+        Followed::new(key, files, move || server_config(&settings)).map(Self)
+    }
+
+    /// Reads the files again when they change.
+    pub(super) fn follow(&self, stop: CancellationToken) {
+        self.0.follow(stop);
+    }
+
+    /// Shakes hands; none with whoever does not speak TLS.
+    pub(super) async fn accept(&self, mut stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        let mut first = [0];
+        if stream.peek(&mut first).await? == 1 && first != [HANDSHAKE] {
+            refuse_plain(&mut stream).await?;
+            return Err(io::Error::other("plain HTTP"));
+        }
+        TlsAcceptor::from(self.0.now()).accept(stream).await
+    }
+}
+
+/// Tells a client of plain HTTP what is wrong: a browser would only say that the connection was closed.
+async fn refuse_plain(stream: &mut TcpStream) -> io::Result<()> {
+    let problem = Problem::bad_request(
+        "tls_expected",
+        "this door speaks HTTPS, and the request came in plain HTTP",
+    )
+    .hint("begin the address with https://");
+    let body = serde_json::to_string(&problem.body(None))?;
+    let length = body.len();
+    let answer = format!(
+        "HTTP/1.1 400 Bad Request\r\ncontent-type: {PROBLEM_JSON}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+    );
+    stream.write_all(answer.as_bytes()).await?;
+    stream.shutdown().await?;
+    // Closing with unread bytes would reset the connection, and the reset could overtake the answer.
+    let mut unread = [0_u8; 1_024];
+    while stream.read(&mut unread).await? > 0 {}
+    Ok(())
+}
+
+fn server_config(settings: &TlsSettings) -> Result<ServerConfig, TlsError> {
+    let refused = |reason: String| TlsError::Refused {
+        path: settings.cert.clone(),
+        reason,
+    };
+    let chain = certificates(&settings.cert)?;
+    let key = PrivateKeyDer::from_pem_file(&settings.key)
+        .map_err(|error| unreadable(&settings.key, "private key", &error))?;
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| refused(error.to_string()))?;
+    let builder = match &settings.client_ca {
+        None => builder.with_no_client_auth(),
+        Some(path) => {
+            let mut roots = RootCertStore::empty();
+            for authority in certificates(path)? {
+                let added = roots.add(authority);
+                added.map_err(|error| unreadable(path, "certificate of an authority", &error))?;
+            }
+            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+                .build()
+                .map_err(|error| unreadable(path, "certificate of an authority", &error))?;
+            builder.with_client_cert_verifier(verifier)
+        }
+    };
+    let mut config = builder
+        .with_single_cert(chain, key)
+        .map_err(|error| refused(error.to_string()))?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    // Early data can be replayed.
+    config.max_early_data_size = 0;
+    Ok(config)
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    const WHAT: &str = "certificate";
+    let found = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect::<Result<Vec<_>, pem::Error>>)
+        .map_err(|error| unreadable(path, WHAT, &error))?;
+    if found.is_empty() {
+        return Err(unreadable(path, WHAT, &"nothing in it is one"));
+    }
+    Ok(found)
+}
+
+fn unreadable(path: &Path, what: &'static str, reason: &dyn std::fmt::Display) -> TlsError {
+    TlsError::File {
+        path: path.to_owned(),
+        what,
+        reason: reason.to_string(),
+    }
+}

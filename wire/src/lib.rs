@@ -1,0 +1,11 @@
+//! What travels between nodes, and between nodes and clients: frames and identifiers.
+//!
+//! This crate does no I/O and needs no runtime, so clients can build on it.
+
+mod entropy;
+pub mod frame;
+pub mod hex_id;
+mod id;
+
+pub use entropy::{BootId, Entropy, EntropyError};
+pub use id::{DomainTag, Incarnation, NodeId};
