@@ -1,0 +1,7 @@
+"""Stores and loads chains of K/V blocks in an UltraKV cluster."""
+
+from .client import Client, Namespace
+from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
+from .layout import Layout
+
+__all__ = ["AuthenticationError", "Client", "Layout", "Namespace", "RequestError", "UltraKVError", "UnavailableError"]

@@ -1,0 +1,315 @@
+"""The nodes of a cluster: discovery, connection pools and failover."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import logging
+import socket
+import ssl
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from time import monotonic
+from typing import TypeVar
+from urllib.parse import urlsplit
+
+from ._connection import CLOSED, Connection, Member
+from ._stream import ProtocolError
+from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
+
+logger = logging.getLogger("ultrakv")
+T = TypeVar("T")
+
+_IDLE_CONNECTIONS_MAX = 16
+# A node that is down is probed until no call has needed it for this long.
+_PROBE_SECONDS = 10.0
+# How long a call waits for a probe when every node has timed out.
+_RECOVERY_SECONDS = 0.05
+# What a failed connection or a malformed response raises.
+_FAILURES = (OSError, ValueError, LookupError, TypeError, struct.error)
+
+
+class Node:
+    """An address, its idle connections, and whether it responds."""
+
+    def __init__(self, host: str, port: int, node_id: str | None = None) -> None:
+        self.address = (host, port)
+        self.id = node_id
+        # An address from a URL, which is trusted to lead to any node.
+        self.is_seed = node_id is None
+        self.idle: list[Connection] = []
+        self.reset()
+
+    def reset(self) -> None:
+        self.close_idle()
+        # Reentrant, because the garbage collector can close a client at any point.
+        self.lock = threading.RLock()
+        self.failure: UnavailableError | None = None
+        self.probing = False
+        self.needed_at = 0.0
+
+    def close_idle(self) -> None:
+        idle, self.idle = self.idle, []
+        for connection in idle:
+            connection.close()
+
+    def take(self) -> Connection | None:
+        with self.lock:
+            connection = self.idle.pop() if self.idle else None
+            # A connection that stays idle must not keep freed memory mapped.
+            for stale in [other for other in self.idle if other.freed_regions()]:
+                self.idle.remove(stale)
+                stale.close()
+        return connection
+
+
+class Cluster:
+    """Runs requests on nodes. A node that fails is skipped until a probe succeeds."""
+
+    def __init__(
+        self, seeds: list[tuple[str, int]], hello: bytes, tls: ssl.SSLContext | None, transport: str, response_timeout: float
+    ) -> None:
+        self._seeds = [Node(*seed) for seed in seeds]
+        self._peers: dict[str, Node] = {}
+        self._hello = hello
+        self._tls = tls
+        self._transport = transport
+        self.response_timeout = response_timeout
+        self._closed = threading.Event()
+        self._recovered = threading.Event()
+
+    def _nodes(self) -> list[Node]:
+        return [*self._seeds, *self._peers.copy().values()]
+
+    @property
+    def is_single_node(self) -> bool:
+        return len(self._seeds) == 1 and not self._peers
+
+    def close(self) -> None:
+        self._closed.set()
+        for node in self._nodes():
+            with node.lock:
+                node.close_idle()
+
+    def reset_after_fork(self) -> None:
+        """Drops the parent's connections, locks and probes."""
+        self._closed, self._recovered = threading.Event(), threading.Event()
+        for node in self._nodes():
+            node.reset()
+
+    def node(self, member: Member, deadline: float) -> Node | None:
+        """The node to use for a member, or `None` if it has no usable address."""
+        for seed in self._seeds:
+            if seed.id is None and seed.failure is None:
+                with contextlib.suppress(UnavailableError):
+                    self._run(seed, lambda _: None, deadline, None)
+            if seed.id == member.id:
+                return seed
+        return self._peer(member)
+
+    def _peer(self, member: Member) -> Node | None:
+        try:
+            parts = urlsplit(f"//{member.address}")
+            host, port = parts.hostname, parts.port
+        except ValueError:
+            return None
+        if not host or not port or host in ("0.0.0.0", "::"):
+            return None
+        peer = self._peers.get(member.id)
+        if peer is None or peer.address != (host, port):
+            peer = self._peers[member.id] = Node(host, port, member.id)
+        return peer
+
+    def _learn(self, members: list[Member]) -> None:
+        listed = {member.id for member in members}
+        for node_id, peer in self._peers.copy().items():
+            if node_id not in listed and peer.failure is not None:
+                self._peers.pop(node_id, None)
+        for member in members:
+            if all(seed.id != member.id for seed in self._seeds):
+                self._peer(member)
+
+    def _dial(self, node: Node, deadline: float) -> socket.socket:
+        sock = socket.create_connection(node.address, max(deadline - monotonic(), 1e-3))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._tls is None:
+            return sock
+        try:
+            sock.settimeout(max(deadline - monotonic(), 1e-3))
+            return self._tls.wrap_socket(sock, server_hostname=node.address[0])
+        except ssl.SSLCertVerificationError as error:
+            if not node.is_seed:
+                raise
+            hint = "pass the node's certificate authority as `ca`"
+            raise AuthenticationError("tls_untrusted", str(error), hint) from None
+
+    def _upgrade(self, tcp: Connection, deadline: float) -> Connection | None:
+        """A connection to the same node on its Unix socket, if it is on this machine."""
+        with contextlib.suppress(UltraKVError, *_FAILURES):
+            host = tcp.stream.socket.getpeername()[0]
+            is_own = host == tcp.stream.socket.getsockname()[0]
+            if not tcp.local or not (is_own or ipaddress.ip_address(host).is_loopback):
+                return None
+            path = "\0" + tcp.local[1:] if tcp.local.startswith("@") else tcp.local
+            sock = socket.socket(socket.AF_UNIX)
+            try:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)
+                sock.settimeout(max(deadline - monotonic(), 1e-3))
+                sock.connect(path)
+            except OSError:
+                sock.close()
+                raise
+            local = Connection(sock, self._hello, deadline)
+            if local.node == tcp.node:
+                return local
+            local.close()
+        return None
+
+    def _connect(self, node: Node, deadline: float) -> Connection:
+        # TCP always comes first: the token goes only to a Unix socket that a live
+        # node has just named, never to whatever took the name of a dead one.
+        deadline = min(deadline, monotonic() + self.response_timeout)
+        tcp = Connection(self._dial(node, deadline), self._hello, deadline)
+        if not node.is_seed and tcp.node != node.id:
+            tcp.close()
+            raise ProtocolError("the address leads to another node")
+        if node.id != tcp.node:
+            with node.lock:
+                node.id = tcp.node
+                node.close_idle()
+        self._learn(tcp.members)
+        local = None if self._transport == "tcp" else self._upgrade(tcp, deadline)
+        if local is None and self._transport != "local":
+            return tcp
+        tcp.close()
+        if local is not None:
+            return local
+        detail = "the node has no Unix socket on this machine"
+        if monotonic() > deadline:
+            raise TimeoutError("timed out")
+        if node.is_seed:
+            raise RequestError("local_unavailable", detail, 'use transport="auto"')
+        raise ProtocolError(detail)
+
+    def _use(self, node: Node, connection: Connection, request: Callable[[Connection], T], deadline: float, limit: float | None) -> T:
+        if limit is not None:
+            deadline = min(deadline, monotonic() + limit)
+        connection.stream.deadline = deadline
+        try:
+            connection.unregister_freed()
+            result = request(connection)
+        except BaseException:
+            connection.close()
+            raise
+        with node.lock:
+            node.failure = None
+            is_wanted = connection.node == node.id and not self._closed.is_set()
+            if is_wanted and len(node.idle) < _IDLE_CONNECTIONS_MAX:
+                node.idle.append(connection)
+            else:
+                connection.close()
+        return result
+
+    def _run(self, node: Node, request: Callable[[Connection], T], deadline: float, limit: float | None) -> T:
+        if monotonic() >= deadline:
+            raise UnavailableError("timeout", "the call's timeout has passed")
+        try:
+            if (idle := node.take()) is not None:
+                # The node may have restarted, or closed the idle connection.
+                with contextlib.suppress(*CLOSED):
+                    return self._use(node, idle, request, deadline, limit)
+            connection = self._connect(node, deadline)
+            return self._use(node, connection, request, deadline, limit)
+        except UltraKVError as error:
+            if node.is_seed or error.code != "address_refused":
+                raise
+            raise self._mark_down(node, error) from None
+        except _FAILURES as error:
+            raise self._mark_down(node, error) from None
+
+    def _mark_down(self, node: Node, error: Exception) -> UnavailableError:
+        code = "timeout" if isinstance(error, TimeoutError) else "unreachable"
+        detail = f"node {node.address[0]}:{node.address[1]}: {error}"
+        if node.failure is None:
+            logger.warning("%s", detail)
+        with node.lock:
+            # Never raised: its traceback would keep the caller's buffers alive.
+            node.failure = UnavailableError(code, detail)
+            node.close_idle()
+        if not node.probing:
+            self._is_up(node)
+        return UnavailableError(code, detail)
+
+    def _is_up(self, node: Node) -> bool:
+        """Whether to use the node. If not, it is probed in the background."""
+        if node.failure is None:
+            return True
+        with node.lock:
+            node.needed_at = monotonic()
+            start, node.probing = not node.probing, True
+        if start:
+            threading.Thread(target=self._probe, args=(node,), name="ultrakv-probe", daemon=True).start()
+        return False
+
+    def _probe(self, node: Node) -> None:
+        pause = 0.05
+        try:
+            while monotonic() < node.needed_at + _PROBE_SECONDS:
+                try:
+                    self._run(node, lambda _: None, monotonic() + _PROBE_SECONDS, None)
+                except UnavailableError:
+                    if self._closed.wait(pause):
+                        return
+                    pause = min(2 * pause, 1.0)
+                    continue
+                except UltraKVError:  # It responds; the next call reports the error.
+                    node.failure = None
+                self._recovered.set()
+                return
+        finally:
+            node.probing = False
+
+    def _candidates(self, preferred: Node | None) -> Iterator[Node]:
+        if preferred is not None and self._is_up(preferred):
+            yield preferred
+        self._recovered.clear()
+        nodes = self._nodes()
+        down = []
+        for node in nodes:
+            if not self._is_up(node):
+                down.append(node)
+            elif node is not preferred:
+                yield node
+        if len(down) < len(nodes):
+            return
+        # As a last resort, try the nodes whose failure took no time.
+        for node in down:
+            if (failure := node.failure) is None or failure.code != "timeout":
+                yield node
+        if any(node.failure and node.failure.code == "timeout" for node in down):
+            self._recovered.wait(_RECOVERY_SECONDS)
+            yield from (node for node in down if node.failure is None)
+
+    def run_on(self, node: Node | None, request: Callable[[Connection], T], deadline: float, limit: float | None = None) -> T | None:
+        """Runs a request on this node only; `None` if it is unavailable."""
+        if node is not None and self._is_up(node):
+            with contextlib.suppress(UnavailableError):
+                return self._run(node, request, deadline, limit)
+        return None
+
+    def run(self, preferred: Node | None, request: Callable[[Connection], T], deadline: float, limit: float | None = None) -> T:
+        """Runs a request on the preferred node, or else on any other.
+
+        `limit` bounds each attempt, so that a silent node leaves time for the next.
+        """
+        problem = (self._seeds[0].failure or UnavailableError("unreachable", "")).args
+        for node in self._candidates(preferred):
+            try:
+                return self._run(node, request, deadline, limit)
+            except UnavailableError as error:
+                # Rates and quotas hold for the whole cluster.
+                if error.status in (429, 504, 507) or monotonic() >= deadline:
+                    raise
+                problem = error.args
+        raise UnavailableError(*problem)

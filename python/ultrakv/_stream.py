@@ -1,0 +1,178 @@
+"""Frames and block bytes on a socket, bounded by a deadline."""
+
+from __future__ import annotations
+
+import json
+import socket
+import ssl
+import struct
+from collections.abc import Callable
+from time import monotonic
+from typing import Any
+
+from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
+
+MAGIC = 0xB5
+ERROR = 255
+FRAME_BYTES_MAX = 16 << 20
+HEADER = struct.Struct("<BBHI")
+# Data moves in pieces that stay in the CPU cache between the copy and the checksum.
+PIECE_BYTES = 512 << 10
+# A BLOCK frame. Reading this far past a block's end saves a system call per block.
+_LOOKAHEAD_BYTES = 104
+# A system call blocks this long at most before the deadline is checked again.
+_TICK_SECONDS = 0.05
+
+Bytes = bytes | memoryview
+
+
+class ProtocolError(OSError):
+    """The peer does not follow the binary protocol."""
+
+
+def frame(kind: int, body: bytes) -> bytes:
+    if len(body) > FRAME_BYTES_MAX:
+        hint = "use shorter keys, such as digests"
+        raise RequestError("frame_too_large", "the request exceeds 16 MiB", hint)
+    return HEADER.pack(MAGIC, kind, 0, len(body)) + body
+
+
+def _error(body: bytes) -> UltraKVError:
+    problem: dict[str, Any] = json.loads(body)
+    status = problem["status"]
+    kind: type[UltraKVError] = RequestError
+    if status in (401, 403):
+        kind = AuthenticationError
+    elif status in (408, 429) or status >= 500:
+        kind = UnavailableError
+    hint, retry_after = problem.get("hint") or "", problem.get("retry_after")
+    return kind(problem["code"], problem["detail"], hint, status, retry_after)
+
+
+class Stream:
+    """A plain socket. Methods raise `TimeoutError` once `deadline` has passed."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.socket = sock
+        self.deadline = 0.0
+        self._unread = b""
+        self._lookahead = bytearray(_LOOKAHEAD_BYTES)
+        self._set_tick()
+
+    def _set_tick(self) -> None:
+        # With a kernel timeout, Python does not poll before each call.
+        self.socket.settimeout(None)
+        tick = struct.pack("ll", 0, int(_TICK_SECONDS * 1e6))
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, tick)
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, tick)
+
+    def _check_deadline(self) -> None:
+        if monotonic() > self.deadline:
+            raise TimeoutError("timed out")
+
+    def send(self, parts: list[Bytes], fd: int | None = None) -> None:
+        """Sends all parts, and optionally a file descriptor. Consumes the list."""
+        rights = []
+        if fd is not None:
+            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", fd))]
+        left = sum(map(len, parts))
+        while left:
+            self._check_deadline()
+            try:
+                sent = self.socket.sendmsg(parts, rights)
+            except BlockingIOError:
+                continue
+            rights = []
+            left -= sent
+            if left:
+                while sent >= len(parts[0]):
+                    sent -= len(parts.pop(0))
+                parts[0] = memoryview(parts[0])[sent:]
+        parts.clear()
+
+    def _fill(self, length: int) -> None:
+        while len(self._unread) < length:
+            self._check_deadline()
+            try:
+                data = self.socket.recv(max(length - len(self._unread), 4096))
+            except (BlockingIOError, TimeoutError):
+                continue
+            if not data:
+                raise ConnectionResetError("the node closed the connection")
+            self._unread += data
+
+    def read_frame(self) -> tuple[int, bytes]:
+        """The kind and body of the next frame. An ERROR frame is raised."""
+        if len(self._unread) < HEADER.size:
+            self._fill(HEADER.size)
+        magic, kind, _, length = HEADER.unpack_from(self._unread)
+        if magic != MAGIC or length > FRAME_BYTES_MAX:
+            raise ProtocolError("the response is not in UltraKV's binary protocol")
+        end = HEADER.size + length
+        if len(self._unread) < end:
+            self._fill(end)
+        body, self._unread = self._unread[HEADER.size : end], self._unread[end:]
+        if kind == ERROR:
+            raise _error(body)
+        return kind, body
+
+    def read_into(self, view: memoryview, update: Callable[[Bytes], None]) -> None:
+        """Fills `view`, and passes its bytes to `update` as they arrive."""
+        if self._unread:
+            head, self._unread = self._unread[: len(view)], self._unread[len(view) :]
+            view[: len(head)] = head
+            update(head)
+            view = view[len(head) :]
+        while len(view) > PIECE_BYTES:
+            self._read_piece(view[:PIECE_BYTES], [])
+            update(view[:PIECE_BYTES])
+            view = view[PIECE_BYTES:]
+        self._read_piece(view, [self._lookahead])
+        update(view)
+
+    def _read_piece(self, view: memoryview, lookahead: list[bytearray]) -> None:
+        while view:
+            self._check_deadline()
+            try:
+                count = self.socket.recvmsg_into([view, *lookahead])[0]
+            except BlockingIOError:
+                continue
+            if not count:
+                raise ConnectionResetError("the node closed the connection")
+            if count >= len(view):
+                self._unread = bytes(self._lookahead[: count - len(view)])
+                return
+            view = view[count:]
+
+
+class TlsStream(Stream):
+    """A TLS socket, which has no vectored I/O and moves one record per call."""
+
+    socket: ssl.SSLSocket
+
+    def _set_tick(self) -> None:
+        self.socket.settimeout(_TICK_SECONDS)
+
+    def send(self, parts: list[Bytes], fd: int | None = None) -> None:
+        write = self.socket.write
+        for part in parts:
+            view = memoryview(part)
+            while view:
+                self._check_deadline()
+                try:
+                    view = view[write(view) :]
+                except TimeoutError:
+                    continue
+        parts.clear()
+
+    def _read_piece(self, view: memoryview, lookahead: list[bytearray]) -> None:
+        read: Callable[..., Any] = self.socket.read
+        while view:
+            self._check_deadline()
+            try:
+                count = read(len(view), view)
+            except TimeoutError:
+                continue
+            if not count:
+                raise ConnectionResetError("the node closed the connection")
+            view = view[count:]

@@ -1,0 +1,107 @@
+"""The connector's options, and the name under which a worker's pages are cached."""
+
+# mypy: disable-error-code="import-not-found"
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any, Literal
+
+import vllm
+from vllm.v1.kv_cache_interface import FullAttentionSpec
+
+from ..client import Client
+from ..errors import RequestError
+
+
+@dataclass(frozen=True)
+class Options:
+    """The contents of ``kv_connector_extra_config``."""
+
+    url: str | list[str] = "http://127.0.0.1:7800"
+    token: str | None = None
+    token_file: str | None = None
+    service: str | None = None
+    transport: Literal["auto", "local", "tcp"] = "auto"
+    ca: str | None = None
+    salt: str | None = None
+    revision: str | None = None
+    timeout: float = 10.0
+    lookup_timeout: float = 1.0
+
+    @classmethod
+    def parse(cls, extra: dict[str, Any]) -> Options:
+        known = [option.name for option in fields(cls)]
+        if unknown := sorted(extra.keys() - known):
+            detail = f"unknown kv_connector_extra_config: {', '.join(unknown)}"
+            raise RequestError("option_invalid", detail, f"use {', '.join(known)}")
+        options = cls(**extra)
+        for seconds in (options.timeout, options.lookup_timeout):
+            if not isinstance(seconds, int | float) or not seconds > 0:
+                raise RequestError("option_invalid", "timeouts are positive numbers")
+        return options
+
+    def client(self) -> Client:
+        token = self.token
+        if self.token_file is not None:
+            token = Path(self.token_file).read_text().strip()
+        return Client(
+            self.url,
+            token,
+            self.transport,
+            service=self.service,
+            timeout=self.timeout,
+            # A lookup must have time left for a second node.
+            response_timeout=self.lookup_timeout / 2,
+            ca=self.ca,
+        )
+
+
+def layer_specs(config: Any, kv_cache_config: Any) -> dict[str, Any]:
+    """The cache spec of each layer. Refuses what cannot be cached page by page."""
+    groups = kv_cache_config.kv_cache_groups
+    specs: dict[str, Any] = {}
+    for group in groups:
+        uniform = dict.fromkeys(group.layer_names, group.kv_cache_spec)
+        specs |= getattr(group.kv_cache_spec, "kv_cache_specs", uniform)
+    if len(groups) != 1 or not all(isinstance(spec, FullAttentionSpec) and not spec.non_causal for spec in specs.values()):
+        detail = "UltraKVConnector needs one K/V cache group of causal full attention"
+        raise RequestError("model_unsupported", detail)
+    parallel = config.parallel_config
+    if parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1:
+        detail = "UltraKVConnector does not support context parallelism"
+        raise RequestError("model_unsupported", detail)
+    return specs
+
+
+def _revision(model_config: Any) -> Any:
+    """The hub's commit, or the sizes and times of a local model's files."""
+    path = Path(model_config.model)
+    if not path.exists():
+        return getattr(model_config.revision, "resolved", model_config.revision)
+    files = sorted(path.iterdir()) if path.is_dir() else [path]
+    return [(f.name, f.stat().st_size, f.stat().st_mtime) for f in files if f.is_file()]
+
+
+def model_name(config: Any, options: Options, pages: Any, shard: str) -> str:
+    """A name that covers everything but the tokens that determines a page's bytes."""
+    model, cache = config.model_config, config.cache_config
+    speculative = config.speculative_config
+    facts = [
+        vllm.__version__,
+        model.model,
+        options.revision or _revision(model),
+        model.hf_config.to_json_string(),
+        model.dtype,
+        model.quantization,
+        config.load_config.load_format,
+        speculative and (speculative.method, speculative.model),
+        cache.cache_dtype,
+        cache.block_size,
+        cache.kv_cache_layout,
+        pages,
+    ]
+    digest = hashlib.sha256(json.dumps(facts, default=str).encode()).hexdigest()
+    return f"vllm/{model.model[-128:]}/{digest}/{shard}"

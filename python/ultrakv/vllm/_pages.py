@@ -1,0 +1,158 @@
+"""Copies whole pages between vLLM's K/V tensors and staging memory.
+
+A stored block is one page of every layer, in the order of their addresses. Pages
+are opaque: on a CPU the attention kernel packs them, whatever their shape says.
+"""
+
+# mypy: disable-error-code="import-not-found"
+from __future__ import annotations
+
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from .._memory import address_of
+from ..errors import RequestError
+
+
+@dataclass
+class _Run:
+    """Layers at a constant distance from each other. All sizes are in bytes."""
+
+    first: Any
+    page_bytes: int
+    page_stride: int
+    layers: int = 1
+    layer_stride: int = 0
+
+    def extend(self, layer: _Run) -> bool:
+        distance = layer.first.data_ptr() - self.first.data_ptr()
+        if (
+            (layer.page_bytes, layer.page_stride) != (self.page_bytes, self.page_stride)
+            or _storage(layer.first) != _storage(self.first)
+            or (self.layers > 1 and distance != self.layers * self.layer_stride)
+        ):
+            return False
+        self.layer_stride = distance // self.layers
+        self.layers += 1
+        return True
+
+
+def _storage(tensor: Any) -> int:
+    return int(tensor.untyped_storage().data_ptr())
+
+
+def _layer(tensor: Any, page_bytes: int, page_count: int) -> _Run:
+    # A kernel may split each of the scheduler's pages into several rows.
+    rows = tensor.shape[0] // page_count
+    sizes = (rows, *tensor.shape[1:])
+    last = sum((n - 1) * step for n, step in zip(sizes, tensor.stride(), strict=True))
+    stride = rows * tensor.stride()[0] * tensor.element_size()
+    if not rows or not (last + 1) * tensor.element_size() <= page_bytes <= stride:
+        detail = "the K/V cache layout does not keep a page's bytes together"
+        hint = "set VLLM_KV_CACHE_LAYOUT to LBNHC or LBHNC"
+        raise RequestError("model_unsupported", detail, hint)
+    return _Run(tensor, page_bytes, stride)
+
+
+class Pages:
+    """Pages in host memory. NumPy copies them without the GIL or torch's threads."""
+
+    def __init__(self, tensors: dict[str, Any], specs: dict[str, Any], page_count: int) -> None:
+        # Layers that share another layer's cache have its address.
+        names = {tensors[name].data_ptr(): name for name in specs}
+        runs: list[_Run] = []
+        self.description: list[Any] = []
+        for _, name in sorted(names.items()):
+            tensor, page_bytes = tensors[name], specs[name].page_size_bytes
+            layer = _layer(tensor, page_bytes, page_count)
+            if not runs or not runs[-1].extend(layer):
+                runs.append(layer)
+            shape = (*tensor.shape[1:], *tensor.stride()[1:])
+            self.description.append((name, str(tensor.dtype), shape, page_bytes))
+        self.device = runs[0].first.device
+        self._runs = []
+        self.block_bytes = 0
+        for run in runs:
+            shape = (page_count, run.layers, run.page_bytes)
+            view = self._view(run.first, shape, (run.page_stride, run.layer_stride, 1))
+            start = self.block_bytes
+            self.block_bytes += run.layers * run.page_bytes
+            self._runs.append((view, slice(start, self.block_bytes), shape[1:]))
+
+    def _view(self, tensor: Any, shape: Any, strides: Any) -> Any:
+        interface = {"version": 3, "typestr": "|u1", "data": (tensor.data_ptr(), False), "shape": shape, "strides": strides}
+        return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))
+
+    def kernel_family(self) -> str:
+        """What decides, besides the backend, how the kernel packs a page."""
+        amx = torch.cpu._is_amx_tile_supported()
+        return f"cpu/{torch.backends.cpu.get_cpu_capability()}/{amx}"
+
+    def pin(self, staging: memoryview) -> None:
+        """Prepares staging memory for copies."""
+
+    def unpin(self, staging: memoryview) -> None:
+        """Reverses `pin`."""
+
+    def fence(self) -> Any:
+        """Marks the work that the model has started; `copy` waits for it."""
+        return None
+
+    def copy(self, pages: list[int], blocks: list[memoryview], fence: Any, *, load: bool) -> None:
+        """Copies the blocks into the pages if `load` is set, or else the reverse."""
+        for page, block in zip(pages, blocks, strict=True):
+            for view, span, shape in self._runs:
+                staged = np.frombuffer(block[span], np.uint8).reshape(shape)
+                np.copyto(*((view[page], staged) if load else (staged, view[page])))
+
+
+class CudaPages(Pages):
+    """Pages on a GPU, copied through pinned staging on a stream of their own."""
+
+    def _view(self, tensor: Any, shape: Any, strides: Any) -> Any:
+        view = torch.empty(0, dtype=torch.uint8, device=tensor.device)
+        offset = tensor.data_ptr() - _storage(tensor)
+        return view.set_(tensor.untyped_storage(), offset, shape, strides)
+
+    def kernel_family(self) -> str:
+        return f"cuda/{torch.cuda.get_device_capability(self.device)}"
+
+    def pin(self, staging: memoryview) -> None:
+        with torch.cuda.device(self.device):
+            register = torch.cuda.cudart().cudaHostRegister
+            torch.cuda.check_error(register(address_of(staging), len(staging), 0))
+
+    def unpin(self, staging: memoryview) -> None:
+        with torch.cuda.device(self.device):
+            torch.cuda.cudart().cudaHostUnregister(address_of(staging))
+
+    def fence(self) -> Any:
+        return torch.cuda.current_stream(self.device).record_event()
+
+    def copy(self, pages: list[int], blocks: list[memoryview], fence: Any, *, load: bool) -> None:
+        stream = torch.cuda.Stream(self.device)
+        stream.wait_event(fence)
+        try:
+            with torch.inference_mode(), torch.cuda.stream(stream):
+                self._enqueue(pages, blocks, load)
+        finally:
+            stream.synchronize()
+
+    def _enqueue(self, pages: list[int], blocks: list[memoryview], load: bool) -> None:
+        for page, block in zip(pages, blocks, strict=True):
+            for view, span, shape in self._runs:
+                staged = torch.frombuffer(block[span], dtype=torch.uint8).view(shape)
+                target, source = (view[page], staged) if load else (staged, view[page])
+                target.copy_(source, non_blocking=True)
+
+
+def pages_of(tensors: dict[str, Any], specs: dict[str, Any], page_count: int) -> Pages:
+    devices = {tensors[name].device.type for name in specs}
+    if devices not in ({"cpu"}, {"cuda"}):
+        detail = f"UltraKVConnector does not support K/V pages on {sorted(devices)}"
+        raise RequestError("model_unsupported", detail)
+    return (Pages if devices == {"cpu"} else CudaPages)(tensors, specs, page_count)
