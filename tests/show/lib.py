@@ -29,7 +29,7 @@ def build(*what):
 
     Always the whole workspace: cargo builds dependencies anew for every choice of packages.
     """
-    arguments = ["cargo", "build", "--release", "--workspace", "--locked", "--quiet", *(what or ["--bins"])]
+    arguments = ["cargo", "build", "--release", "--workspace", "--locked", "--quiet", *(what or ["--bins", "--features", "bench"])]
     subprocess.run(arguments, cwd=ROOT, check=True)
     target = os.environ.get("CARGO_TARGET_DIR", ROOT / "target")
     return pathlib.Path(target) / "release"
