@@ -74,14 +74,14 @@ impl TestCluster {
 
     fn bring_up(&mut self, nodes: usize) -> Result<()> {
         for _ in 0..nodes {
-            let at = self.place()?;
-            if at == 0 {
-                self.process_mut(at)?.start()?;
-            } else {
-                self.process_mut(at)?.spawn()?;
-            }
+            self.place()?;
         }
-        for at in 1..nodes {
+        // A founder that is told the other nodes plans the slots once, for all of them. It starts last, so that they answer.
+        self.configure(0)?;
+        for at in (0..nodes).rev() {
+            self.process_mut(at)?.spawn()?;
+        }
+        for at in 0..nodes {
             self.process_mut(at)?.wait_ready()?;
         }
         self.wait_whole(SETTLES_WITHIN).map(drop)

@@ -10,7 +10,7 @@ mod pins;
 mod purge;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -38,6 +38,7 @@ use crate::throttle::Throttle;
 use crate::{Incarnation, NodeId};
 
 pub(crate) use enter::{Origin, Phase};
+use found::InitialMembers;
 use pins::Keeper;
 pub(crate) use purge::{Leftovers, Purged};
 
@@ -59,6 +60,8 @@ pub(crate) struct Directed {
     /// What this node tells of itself.
     pub(crate) about: MemberJoin,
     pub(crate) origin: Mutex<Origin>,
+    /// Set when this node founds a cluster whose other members are already running.
+    pub(crate) initial_members: OnceLock<InitialMembers>,
     /// Every service of the settings, and its share group when it has one.
     pub(crate) services: BTreeMap<String, Option<String>>,
     /// What services may use, as the settings say.

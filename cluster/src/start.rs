@@ -4,7 +4,7 @@
 //! It decides nothing that the plan does not say. Other nodes are answered as soon as the part that answers is there.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -190,7 +190,7 @@ pub(crate) async fn start(
     });
     let mut children = vec![
         proposing(&consensus, &proposals),
-        stewarding(&plan, node, &consensus),
+        stewarding(&plan, node, &directed),
     ];
     // Only where there are others is anybody told of blocks.
     if directed.mover.is_some() {
@@ -350,6 +350,7 @@ fn directed(
     Directed {
         me: outside.me,
         boot: node.boot_id(),
+        initial_members: OnceLock::new(),
         about: about(plan, node, &outside, &surroundings.consensus),
         origin: Mutex::new(member.map_or(Origin::Found, |member| member.origin.clone())),
         services: plan.services.clone(),
@@ -569,19 +570,20 @@ fn directing(directed: &Arc<Directed>) -> ChildSpec {
     })
 }
 
-fn stewarding(plan: &ClusterPlan, node: &Node, consensus: &Consensus) -> ChildSpec {
+fn stewarding(plan: &ClusterPlan, node: &Node, directed: &Arc<Directed>) -> ChildSpec {
     let rules = plan
         .member
         .as_ref()
         .map_or_else(StewardRules::default, |member| member.steward);
-    let (node, consensus) = (node.clone(), consensus.clone());
+    let (node, directed) = (node.clone(), Arc::clone(directed));
     duty("rebalance", "RebalanceActor", move || {
-        steward(rules, node.clone(), consensus.clone())
+        steward(rules, node.clone(), Arc::clone(&directed))
     })
 }
 
 /// Looks after the cluster while this node leads it.
-async fn steward(rules: StewardRules, node: Node, consensus: Consensus) -> Failed {
+async fn steward(rules: StewardRules, node: Node, directed: Arc<Directed>) -> Failed {
+    let consensus = &directed.consensus;
     let mut changes = consensus.changes();
     let mut present: Option<(u64, Steward)> = None;
     let mut due = tokio::time::interval(STEWARD_EVERY);
@@ -600,6 +602,9 @@ async fn steward(rules: StewardRules, node: Node, consensus: Consensus) -> Faile
             continue;
         }
         seen = revision;
+        if directed.awaits_initial_members() {
+            continue;
+        }
         let Some(term) = consensus.leading() else {
             present = None;
             continue;

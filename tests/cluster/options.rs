@@ -165,7 +165,8 @@ pub(super) fn arguments(
     ];
     if founds {
         own.push("cluster.found=true".to_owned());
-    } else if !seeds.is_empty() {
+    }
+    if !seeds.is_empty() {
         own.push(format!("cluster.join={}", seeds.join(",")));
     }
     if let Some(model) = &options.model {
@@ -205,8 +206,13 @@ mod tests {
         assert!(!all.contains("cluster.found"));
         let founder = arguments(&options, &process, true, &seeds).join(" ");
         assert!(
-            founder.contains("cluster.found=true") && !founder.contains("cluster.join"),
+            founder.contains("cluster.found=true --set cluster.join=10.0.0.1:7802,"),
             "{founder}"
+        );
+        let alone = arguments(&options, &process, true, &[]).join(" ");
+        assert!(
+            alone.contains("cluster.found=true") && !alone.contains("cluster.join"),
+            "{alone}"
         );
     }
 

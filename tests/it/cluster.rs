@@ -32,6 +32,8 @@ use ultrakv_tests::ultrakv;
 const FAILS_OVER_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 const PROCESS: &str = "/api/v1/kv-cache/process";
+/// What a node logs when it starts in a cluster that cannot fail over.
+const NO_FAILOVER: &str = "no failover is promised";
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
@@ -161,6 +163,11 @@ fn a_cluster_answers_as_one_node_and_keeps_strangers_outside() {
     let _alone = alone();
     let options = Options::default().patient().set(traces::LOG_LEVEL);
     let cluster = TestCluster::start(3, options).expect("a cluster");
+    let jobs = cluster.jobs(0).expect("jobs");
+    assert!(
+        jobs.is_empty(),
+        "the first plan includes every node: {jobs:?}"
+    );
     any_node_answers_any_request(&cluster);
     traces::the_owner_of_a_slot_logs_the_trace_of_the_request_that_another_node_took(&cluster);
     strangers_stay_outside_and_harm_nobody(&cluster);
@@ -357,11 +364,8 @@ fn a_fourth_node_takes_its_share_and_gives_it_back() {
 
     let fourth = cluster.add().expect("a fourth node");
     cluster.wait_whole(SETTLES_WITHIN).expect("whole with four");
-    let warned = [0, fourth].map(|at| {
-        let log = cluster.process(at).expect("a node").log();
-        log.contains("no failover is promised")
-    });
-    assert_eq!(warned, [true, false], "who is alone at its start says so");
+    let log = cluster.process(fourth).expect("a node").log();
+    assert!(!log.contains(NO_FAILOVER), "{log}");
     let share = u64::from(SLOT_COUNT) / 4;
     let after = cluster
         .wait("the slots are spread", SETTLES_WITHIN, |cluster| {

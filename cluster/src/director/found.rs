@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use futures::future::join_all;
 use ultrakv_actors::Deadline;
@@ -12,7 +13,18 @@ use super::Directed;
 use super::enter::TRY_WITHIN;
 use crate::NodeId;
 use crate::book::resolve;
+use crate::metadata::MemberState;
 use crate::raft::Standing;
+
+/// The longest time that the first slot plan waits for the initial members. Shorter than `ENTER_WITHIN`, so that a founder
+/// that nobody joins still has its slots when its listeners open.
+const INITIAL_MEMBERS_WITHIN: Duration = Duration::from_secs(10);
+
+/// The nodes that answered the founder just before it founded the cluster, and that are therefore about to join.
+pub(crate) struct InitialMembers {
+    nodes: Vec<NodeId>,
+    until: Deadline,
+}
 
 /// What came of asking whoever is at one named place.
 #[derive(Default)]
@@ -63,6 +75,22 @@ fn verdict(named: usize, said: &BTreeMap<NodeId, Standing>) -> Verdict {
 }
 
 impl Directed {
+    /// Whether the first slot plan should wait. A plan made earlier gives the founder every slot, and most of them then have
+    /// to be handed over.
+    pub(crate) fn awaits_initial_members(&self) -> bool {
+        let Some(initial) = self.initial_members.get() else {
+            return false;
+        };
+        let view = self.consensus.view();
+        let is_up = |node: &NodeId| {
+            let member = view.members().get(*node);
+            member.is_some_and(|member| member.state == MemberState::Up)
+        };
+        view.slots().plan() == 0
+            && !self.clock.remaining(initial.until).is_zero()
+            && !(is_up(&self.me) && initial.nodes.iter().all(is_up))
+    }
+
     /// Founds a cluster, unless one of these nodes is in one: then this node was in it, too, before it lost its store.
     pub(super) async fn found_or_join(&self, seeds: &[String]) -> Result<(), String> {
         // Before anybody is asked, so that of two that are told to found a cluster one at least sees the other.
@@ -80,7 +108,13 @@ impl Directed {
         }
         match verdict(named, &said) {
             Verdict::Join(via) => self.ask_in(&via).await,
-            Verdict::Found => self.found().await,
+            Verdict::Found => {
+                self.initial_members.get_or_init(|| InitialMembers {
+                    nodes: said.into_keys().collect(),
+                    until: self.clock.deadline(INITIAL_MEMBERS_WITHIN),
+                });
+                self.found().await
+            }
             Verdict::Wait(why) if reasons.is_empty() => Err(why),
             Verdict::Wait(why) => Err(format!("{why}: {}", reasons.join("; "))),
         }

@@ -41,8 +41,8 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// As many members, each of which serves its slots, with one service named `a`.
-    pub(crate) async fn start(count: usize) -> Self {
+    /// Certificates for `count` members, none of which runs yet.
+    fn prepare(count: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let now = Clock::machine().unix();
         let name = ClusterName::parse("tests").unwrap();
@@ -54,10 +54,15 @@ impl Members {
             let of_node = authority.issue(&Subject::Node(id), 1, now).unwrap();
             Credentials::write(&home.join("certs"), &issued.cert_pem, &of_node, false).unwrap();
         }
-        let mut members = Self {
+        Self {
             folder,
             members: Vec::new(),
-        };
+        }
+    }
+
+    /// As many members, each of which serves its slots, with one service named `a`.
+    pub(crate) async fn start(count: usize) -> Self {
+        let mut members = Self::prepare(count);
         for number in 0..count {
             let origin = match members.members.first() {
                 None => Origin::Found,
@@ -129,6 +134,18 @@ impl Members {
         let first = &self.members[0].cluster;
         first.clock().deadline(Duration::from_secs(60))
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_founder_takes_all_slots_when_an_initial_member_never_joins() {
+    let mut cluster = Members::prepare(2);
+    let idle = cluster.begin(1, "data", Origin::Wait).await;
+    let origin = Origin::FoundOrJoin(vec![idle.address()]);
+    let founder = cluster.begin(0, "data", origin).await;
+    cluster.members.push(founder);
+    cluster.settled().await;
+    let owned = cluster.members[0].cluster.layout().nodes[0].owned;
+    assert_eq!(owned, u32::from(ultrakv_cache::SLOT_COUNT));
 }
 
 /// Waits for what is not told by an event that a test could wait for.

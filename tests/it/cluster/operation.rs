@@ -144,6 +144,10 @@ fn a_member_that_cannot_start_is_refused_before_its_model_is_read() {
 fn one_node_takes_the_place_of_another_by_the_command_line() {
     let _alone = alone();
     let mut cluster = TestCluster::start(1, Options::default().patient()).expect("a cluster");
+    eventually("a node that starts alone says so", || {
+        let log = cluster.process(0).expect("a node").log();
+        log.contains(NO_FAILOVER).then_some(())
+    });
     let written = write_entries(&cluster, "handed-on", 12);
     let silent = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").expect("a port"));
     let [one, two] = silent
