@@ -1,0 +1,41 @@
+# Shared by .ci/run and .ci/full: the environment, the build folder, and a table of steps with their durations.
+export CI=true CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
+# Line tables cost compile and link time; a panic names its file and line without them.
+export CARGO_PROFILE_DEV_DEBUG=false
+# Every run tests the same cases, so that a failed property can be reproduced. A plain `cargo test` draws new ones.
+export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+
+# Compiled dependencies are kept between checkouts, unless the caller names a build folder.
+if [ -z "${CARGO_TARGET_DIR-}" ]; then
+    cache=${XDG_CACHE_HOME:-$HOME/.cache}/ultrakv
+    cache_gib_max=12
+    export CARGO_TARGET_DIR=$cache/target
+    mkdir -p "$cache"
+    exec 9>"$cache/lock"
+    flock --nonblock 9 || { echo "waiting for another run that uses $cache" >&2; flock --wait 7200 9; }
+    # Cargo never deletes the output of old dependencies or compilers.
+    if [ "$(du -s -BG "$cache" | cut -dG -f1)" -gt "$cache_gib_max" ]; then
+        rm -rf "$CARGO_TARGET_DIR"
+    fi
+    # Cargo identifies a dependency by version, features, flags and compiler, but our own crates by file times, which mean
+    # nothing in another checkout. Those are always compiled again.
+    cargo clean --quiet --locked --workspace
+    cargo clean --quiet --locked --workspace --release
+fi
+export ULTRAKV_BIN=$CARGO_TARGET_DIR/debug/ultrakv
+
+table=()
+step() { # step NAME COMMAND...
+    local name=$1 began=$SECONDS
+    shift
+    echo "=== $name: $*"
+    # Without the lock, which a process left behind would otherwise keep.
+    "$@" 9>&-
+    table+=("$(printf '%5ds  %s' $((SECONDS - began)) "$name")")
+}
+
+print_table() {
+    printf '\nwhat ran:\n'
+    printf '%s\n' "${table[@]}"
+    printf '%5ds  total\n' "$SECONDS"
+}
