@@ -45,14 +45,16 @@ pub use coder::{Coder, Encoding, Quality};
 pub use domain::Domain;
 pub use error::RequestError;
 pub use guest::{GuestFactory, GuestMessage, GuestPermit, GuestPort, GuestWorld, ShardGuest};
-pub use handle::{BlockPut, BudgetError, CacheHandle, NEXT_MAX, PutError, Stored};
+pub use handle::{
+    Admission, BlockPut, BlockWriter, BudgetError, CacheHandle, NEXT_MAX, PutError, Stored,
+};
 pub use node::{Node, StartError, StopReason};
 pub use patience::{OutOfPatience, Patience, Wait};
 pub use plan::{NodePlan, UnknownPolicy};
 pub use prefetch::{
     PrefetchHandle, PrefetchReport, PrefetchSink, SourceReport as PrefetchSourceReport, Whereabouts,
 };
-pub use shard::{ArenaPurge, BlockPage, LeasedBlock, PolicyReport, ShardReport};
+pub use shard::{ArenaPurge, BlockLease, BlockPage, LeasedBlock, PolicyReport, ShardReport};
 pub use supervise::{ActorInfo, ActorState, ChildSpec};
 pub use ultrakv_wire::{BootId, DomainTag, Entropy, EntropyError, hex_id};
 pub use watcher::BlockWatcher;

@@ -14,8 +14,8 @@ use ultrakv_cache::{BlockAddress, BlockKey, Leeway, Pin, Recast, Shrink, Term};
 use crate::clock::Deadline;
 use crate::coder::Coder;
 use crate::eviction::{EvictionMsg, EvictionPort};
-use crate::handle::{BlockPut, fill};
-use crate::shard::{Candidate, Committed, Reserved, ShardMsg, ShardPort};
+use crate::handle::{BlockPut, BlockWriter, Stored};
+use crate::shard::{Candidate, LeasedBlock, Reserved, ShardMsg, ShardPort};
 
 /// Time for all candidates of one turn, from the shard and back.
 const WITHIN: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ impl Shrinker {
         });
     }
 
-    async fn shrink_one(&self, shard: &ShardPort, candidate: Candidate, deadline: Deadline) {
+    async fn shrink_one(&self, shard: &Arc<ShardPort>, candidate: Candidate, deadline: Deadline) {
         let (key, is_move) = (candidate.key, candidate.leeway == Leeway::NONE);
         let is_done = self.try_shrink(shard, candidate, deadline).await.is_some();
         if is_done || is_move {
@@ -78,12 +78,12 @@ impl Shrinker {
     /// Encodes one block and puts it into fewer pages. None where that does not help or cannot be done; its lease is over then.
     async fn try_shrink(
         &self,
-        shard: &ShardPort,
+        shard: &Arc<ShardPort>,
         candidate: Candidate,
         deadline: Deadline,
     ) -> Option<()> {
         let (key, is_first, leeway) = (candidate.key, candidate.is_first, candidate.leeway);
-        let block = candidate.block.open().ok()??;
+        let block = LeasedBlock::from(candidate.block.open().ok()??);
         let put = BlockPut {
             address: BlockAddress { key, run: key },
             // Only whether there is one counts.
@@ -110,10 +110,7 @@ impl Shrinker {
         let Ok(Reserved::Pages(reservation)) = reserved else {
             return None;
         };
-        let (filled, permit) = fill(reservation, put, permit).await.ok()?;
-        let reservation = filled.ok()??;
-        let life = reservation.life();
-        let committed = shard.answer(&life, reservation.commit(permit).ok()?, deadline);
-        matches!(committed.await, Ok(Committed::Stored)).then_some(())
+        let writer = BlockWriter::new(Arc::clone(shard), reservation, permit, &put);
+        matches!(writer.put(&put, deadline).await, Ok(Stored::Copies(_))).then_some(())
     }
 }

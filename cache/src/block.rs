@@ -2,8 +2,8 @@
 //! and key together. It must never know where a block lies or who asks for it.
 
 use thiserror::Error;
-use xxhash_rust::xxh3::Xxh3;
 
+use crate::checksum::Checksum;
 use crate::codec::{Codec, Encoded};
 use crate::key::BlockKey;
 use crate::layout::BlockLayout;
@@ -35,16 +35,22 @@ pub struct BlockHeader {
 }
 
 impl BlockHeader {
-    /// The header of an exact, raw `payload` stored under `key`.
-    pub fn seal(layout: BlockLayout, tokens: u32, key: &BlockKey, payload: &[u8]) -> Self {
-        let mut header = Self {
+    /// The header of an exact, raw payload of this length whose bytes are still to come. Its checksum is 0.
+    pub const fn unsealed(layout: BlockLayout, tokens: u32, payload_bytes: u64) -> Self {
+        Self {
             layout,
             tokens,
             codec: Codec::Raw,
             error_max: 0.0,
-            payload_bytes: u64::try_from(payload.len()).unwrap_or(u64::MAX),
+            payload_bytes,
             checksum: 0,
-        };
+        }
+    }
+
+    /// The header of an exact, raw `payload` stored under `key`.
+    pub fn seal(layout: BlockLayout, tokens: u32, key: &BlockKey, payload: &[u8]) -> Self {
+        let payload_bytes = u64::try_from(payload.len()).unwrap_or(u64::MAX);
+        let mut header = Self::unsealed(layout, tokens, payload_bytes);
         header.checksum = header.checksum_of(key, payload);
         header
     }
@@ -155,14 +161,29 @@ impl BlockHeader {
         })
     }
 
-    fn checksum_of(&self, key: &BlockKey, payload: &[u8]) -> u64 {
+    /// The seed of the checksum under `key`, and the bytes that it covers before the payload.
+    pub fn checksum_preamble(&self, key: &BlockKey) -> (u64, [u8; 64]) {
         // The seed alone would tell keys apart; hashing the whole key as well keeps that true for keys that share the
         // eight bytes of the seed.
-        let mut hash = Xxh3::with_seed(u64::from_le_bytes(field(key.as_bytes(), 16)));
-        hash.update(key.as_bytes());
-        hash.update(&field::<HEADER_COVERED_BYTES>(&self.encode(), 0));
-        hash.update(payload);
-        hash.digest()
+        let mut preamble = [0; 64];
+        let (first, second) = preamble.split_at_mut(32);
+        first.copy_from_slice(key.as_bytes());
+        second.copy_from_slice(&field::<HEADER_COVERED_BYTES>(&self.encode(), 0));
+        (u64::from_le_bytes(field(key.as_bytes(), 16)), preamble)
+    }
+
+    /// The checksum under `key`, ready for the payload.
+    pub fn begin_checksum(&self, key: &BlockKey) -> Checksum {
+        let (seed, preamble) = self.checksum_preamble(key);
+        let mut checksum = Checksum::with_seed(seed);
+        checksum.update(&preamble);
+        checksum
+    }
+
+    fn checksum_of(&self, key: &BlockKey, payload: &[u8]) -> u64 {
+        let mut checksum = self.begin_checksum(key);
+        checksum.update(payload);
+        checksum.finish()
     }
 }
 

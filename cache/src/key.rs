@@ -8,6 +8,7 @@
 //! ```text
 //! domain secret ──generation, salt──▶ effective domain ──model inputs──▶ key space ──parent, tokens──▶ block key
 //!                                                      ──name──────────▶ opaque key
+//!                                                      ──model, layout─▶ namespace ──parent, name───▶ block key
 //! ```
 
 use std::fmt;
@@ -39,6 +40,7 @@ const CONTEXT_DOMAIN: &str = "UltraKV 2026-11 effective domain v1";
 const CONTEXT_TAG: &str = "UltraKV 2026-11 domain tag v1";
 const CONTEXT_SPACE: &str = "UltraKV 2026-11 chained block key space v1";
 const CONTEXT_OPAQUE: &str = "UltraKV 2026-11 opaque block key v1";
+const CONTEXT_NAMESPACE: &str = "UltraKV 2026-12 engine namespace v1";
 const CONTEXT_ENTRY: &str = "UltraKV 2026-11 domain of entries v1";
 const CONTEXT_TERMS: &str = "UltraKV 2026-11 domain under terms v1";
 const CONTEXT_FINGERPRINT: &str = "UltraKV 2026-11 domain fingerprint v1";
@@ -340,6 +342,43 @@ impl fmt::Debug for KeySpace {
             "KeySpace(redacted, {} tokens a block)",
             self.block_tokens
         )
+    }
+}
+
+/// The chained keys of an outside engine, which names its blocks itself.
+#[derive(Clone)]
+pub struct Namespace([u8; 32]);
+
+impl Namespace {
+    /// The namespace of a model and an encoded layout (empty for none) under `domain`.
+    pub fn new(domain: &EffectiveDomain, model: &str, layout: &[u8]) -> Self {
+        let mut hash = blake3::Hasher::new_derive_key(CONTEXT_NAMESPACE);
+        hash.update(&domain.0);
+        hash.update(&length(model.as_bytes()));
+        hash.update(model.as_bytes());
+        hash.update(layout);
+        Self(*hash.finalize().as_bytes())
+    }
+
+    /// The addresses of the blocks with these names, from block 0. Each key covers the names before it, so equal names in
+    /// different prefixes are different blocks.
+    pub fn chain<'a>(&self, names: impl Iterator<Item = &'a [u8]>) -> Vec<BlockAddress> {
+        let mut addresses = Vec::with_capacity(names.size_hint().0);
+        let mut bytes = vec![0; 32];
+        for name in names {
+            bytes.extend_from_slice(name);
+            let key = BlockKey(*blake3::keyed_hash(&self.0, &bytes).as_bytes());
+            addresses.push(BlockAddress::after(&addresses, key));
+            bytes.clear();
+            bytes.extend_from_slice(&key.0);
+        }
+        addresses
+    }
+}
+
+impl fmt::Debug for Namespace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Namespace(redacted)")
     }
 }
 

@@ -82,6 +82,7 @@
 pub mod arena;
 pub mod block;
 pub mod budget;
+mod checksum;
 pub mod codec;
 pub mod effect;
 pub mod entry;
@@ -104,6 +105,7 @@ pub mod time;
 pub use arena::{Arena, Extents, PageRange};
 pub use block::{BlockHeader, HEADER_BYTES, HeaderError};
 pub use budget::{Budget, Fit, Usage};
+pub use checksum::Checksum;
 pub use codec::Codec;
 pub use effect::{Effect, Lent, Listed, PinOutcome, PutRefusal, Shrinkable};
 pub use entry::{
@@ -115,7 +117,7 @@ pub use event::{
 };
 pub use forest::{BlockId, Forest, Inserted};
 pub use key::{
-    BlockAddress, BlockKey, DomainSecret, EffectiveDomain, KeyInputs, KeySpace,
+    BlockAddress, BlockKey, DomainSecret, EffectiveDomain, KeyInputs, KeySpace, Namespace,
     PLACEMENT_RUN_BLOCKS, ParseKeyError, SLOT_COUNT, begins_run, entry_slot, opaque_key,
 };
 pub use layout::{BlockKind, BlockLayout, Dtype, LAYOUT_VERSION};

@@ -44,6 +44,10 @@ impl Reservations {
         id
     }
 
+    pub(crate) fn get_mut(&mut self, id: ReservationId) -> Option<&mut Reservation> {
+        self.open.get_mut(&id)
+    }
+
     /// Ends a reservation; `None` when it is not open (any more).
     pub(crate) fn close(&mut self, id: ReservationId) -> Option<Reservation> {
         let reservation = self.open.remove(&id)?;

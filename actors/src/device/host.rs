@@ -1,8 +1,7 @@
 //! Host memory as a device: one sparse memfd a memory.
 //!
-//! A memfd rather than the heap, so that pages can be given back one by one, so that its room can
-//! be measured, and so that a process on the same machine can be handed the domain that is its own
-//! (the file takes `F_SEAL_FUTURE_WRITE` when that door opens). It must never know domains.
+//! A memfd rather than the heap, so that pages can be given back one by one and resident memory can be
+//! measured. It is never shared with another process.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -79,7 +78,19 @@ impl Memory for HostMemory {
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), TierError> {
-        self.mapping.write(offset, bytes)
+        self.write_with(offset, bytes.len(), &mut |pages| {
+            pages.copy_from_slice(bytes);
+            bytes.len()
+        })
+    }
+
+    fn write_with(
+        &self,
+        offset: u64,
+        len: usize,
+        fill: &mut dyn FnMut(&mut [u8]) -> usize,
+    ) -> Result<(), TierError> {
+        self.mapping.write_with(offset, len, fill)
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError> {

@@ -54,17 +54,20 @@ impl Mapping {
         })
     }
 
-    /// Copies bytes in. The caller holds the only claim on the range.
-    pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), TierError> {
-        let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-        let start = self.checked_start(offset, len)?;
+    /// Lends a range to `fill`. The caller holds the only claim on it.
+    pub(super) fn write_with(
+        &self,
+        offset: u64,
+        len: usize,
+        fill: &mut dyn FnMut(&mut [u8]) -> usize,
+    ) -> Result<(), TierError> {
+        let start = self.checked_start(offset, u64::try_from(len).unwrap_or(u64::MAX))?;
         // SAFETY: `start` is inside the mapping, which lives as long as `self`.
         let to = unsafe { self.map.as_mut_ptr().add(start) };
-        // SAFETY: `check_range` showed that the whole destination is mapped, and the file is sealed
-        // against shrinking; the source is an ordinary slice, which cannot overlap memory that is
-        // reached through this mapping for writing: the caller holds the only claim on the range,
-        // so no slice over it exists.
-        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len()) };
+        // SAFETY: the whole range is mapped and initialised (fresh pages read as zero), and the file
+        // is sealed against shrinking. The caller holds the only claim on the range, so no other
+        // slice over it exists.
+        fill(unsafe { std::slice::from_raw_parts_mut(to, len) });
         Ok(())
     }
 

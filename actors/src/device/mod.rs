@@ -103,6 +103,23 @@ pub trait Memory: Send + Sync + fmt::Debug {
     /// Outside the memory, or when the device refuses.
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), TierError>;
 
+    /// Lets `fill` write to the `len` bytes at `offset`. It returns how many it wrote, from the start. Devices that can
+    /// hand out their memory avoid the copy that this default makes.
+    ///
+    /// # Errors
+    /// As [`Memory::write`].
+    fn write_with(
+        &self,
+        offset: u64,
+        len: usize,
+        fill: &mut dyn FnMut(&mut [u8]) -> usize,
+    ) -> Result<(), TierError> {
+        let mut buffer = vec![0; len];
+        let written = fill(&mut buffer);
+        buffer.truncate(written);
+        self.write(offset, &buffer)
+    }
+
     /// Gives the room of these bytes back; they read as zero from now on.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::{Memory, TierError};
 
@@ -179,39 +179,34 @@ impl Claim {
         }
     }
 
-    /// The first `len` bytes of the pages, in order: as they lie when they are one extent, copied
-    /// together when they are several.
-    pub(crate) fn bytes(&self, len: u64) -> Result<Bytes, TierError> {
-        if let [only] = &*self.pages {
-            let (offset, room) = self.region.byte_range(only);
-            super::check_range(0, len, room)?;
-            return Arc::clone(&self.region.memory).read(offset, len);
-        }
-        let mut together = BytesMut::new();
+    /// The first `len` bytes of the pages, one piece for each extent. The claim must outlive them.
+    pub(crate) fn extents(&self, len: u64) -> Result<Vec<Bytes>, TierError> {
+        let mut extents = Vec::with_capacity(self.pages.len());
         self.each_piece(len, |offset, piece| {
-            let bytes = Arc::clone(&self.region.memory).read(offset, piece)?;
-            together.extend_from_slice(&bytes);
+            extents.push(Arc::clone(&self.region.memory).read(offset, piece)?);
             Ok(())
         })?;
-        Ok(together.freeze())
+        Ok(extents)
     }
 
-    /// Whether [`Claim::bytes`] shows the pages themselves, so that the claim must outlive them.
-    pub(crate) fn is_contiguous(&self) -> bool {
-        self.pages.len() == 1
-    }
-
-    /// Fills the pages, in order.
-    pub(crate) fn fill(&self, payload: &[u8]) -> Result<(), TierError> {
+    /// Lends `fill` up to `len` bytes from `position` on, fewer where an extent ends. It returns how many it wrote.
+    pub(crate) fn write_with(
+        &mut self,
+        position: u64,
+        len: usize,
+        fill: &mut dyn FnMut(&mut [u8]) -> usize,
+    ) -> Result<(), TierError> {
         debug_assert!(self.exclusive, "only a writer fills pages");
-        let len = u64::try_from(payload.len()).unwrap_or(u64::MAX);
-        let mut rest = payload;
-        self.each_piece(len, |offset, piece| {
-            let piece = usize::try_from(piece).unwrap_or(usize::MAX);
-            let (now, later) = rest.split_at_checked(piece).unwrap_or((rest, &[]));
-            rest = later;
-            self.region.memory.write(offset, now)
-        })
+        let mut skip = position;
+        for extent in &self.pages {
+            let (offset, room) = self.region.byte_range(extent);
+            if skip < room {
+                let len = len.min(usize::try_from(room - skip).unwrap_or(usize::MAX));
+                return self.region.memory.write_with(offset + skip, len, fill);
+            }
+            skip -= room;
+        }
+        super::check_range(position, 1, position - skip)
     }
 
     /// Calls `visit` with offset and length of every extent's part of the first `len` bytes.
@@ -274,7 +269,14 @@ mod tests {
     }
 
     fn put(region: &Arc<Region>, ranges: &[(u32, u32)], payload: &[u8]) {
-        Claim::write(region, pages(ranges)).fill(payload).unwrap();
+        let mut claim = Claim::write(region, pages(ranges));
+        let mut rest = payload;
+        while !rest.is_empty() {
+            let position = u64::try_from(payload.len() - rest.len()).unwrap();
+            let len = rest.len();
+            let mut copy = |pages: &mut [u8]| std::io::Read::read(&mut rest, pages).unwrap();
+            claim.write_with(position, len, &mut copy).unwrap();
+        }
     }
 
     #[test]
@@ -291,9 +293,9 @@ mod tests {
             }] {
                 put(&region, ranges, &payload);
                 let claim = Claim::read(&region, pages(ranges));
-                assert_eq!(claim.bytes(10_000).unwrap(), payload);
+                assert_eq!(claim.extents(10_000).unwrap().concat(), payload);
                 assert_eq!(region.claimed_bytes(), 3 * u64::from(PAGE));
-                assert!(claim.bytes(3 * 4096 + 1).is_err());
+                assert!(claim.extents(3 * 4096 + 1).is_err());
                 drop(claim);
                 assert_eq!(region.claimed_bytes(), 0);
             }
@@ -321,7 +323,7 @@ mod tests {
         let region = region();
         put(&region, &[(0, 32)], &[7; 32 * 4096]);
         let reader = Claim::read(&region, pages(&[(4, 6)]));
-        let bytes = reader.bytes(8192).unwrap();
+        let bytes = reader.extents(8192).unwrap().remove(0);
         region.retire();
         assert_eq!(region.resident_bytes().unwrap(), 2 * 4096);
         assert!(bytes.iter().all(|byte| *byte == 7));

@@ -7,7 +7,7 @@ use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome};
 
 use super::{CacheHandle, Part};
 use crate::clock::Deadline;
-use crate::shard::{BlockPage, LeasedBlock, LentBlock, ShardMsg, ShardPort, Wanted};
+use crate::shard::{BlockLease, BlockPage, LeasedBlock, LentBlock, ShardMsg, ShardPort, Wanted};
 use crate::{Domain, RequestError};
 
 impl CacheHandle {
@@ -46,7 +46,9 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        self.lend(domain, addresses, true, deadline).await
+        self.lend(domain, addresses, true, deadline)
+            .await
+            .map(whole)
     }
 
     /// As [`CacheHandle::get`], for whoever only wants to know of them or to keep them: it counts as no use.
@@ -59,16 +61,42 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        self.lend(domain, addresses, false, deadline).await
+        self.lend(domain, addresses, false, deadline)
+            .await
+            .map(whole)
     }
 
-    async fn lend(
+    /// Which of these blocks are here. It leases nothing and counts as no use.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
+    pub async fn contains(
+        &self,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<bool>, RequestError> {
+        let parts = self.parts(addresses);
+        let asks = parts.iter().map(|part| async {
+            let shard = self.shard(part.shard)?;
+            let permit = shard.gate.enter()?;
+            let keys = keys(part, addresses);
+            shard.ask(&permit, keys, deadline, ShardMsg::Contains).await
+        });
+        let answers = try_join_all(asks).await?;
+        Ok(in_order(&parts, answers, false))
+    }
+
+    /// As [`CacheHandle::get`] if `is_use`, else as [`CacheHandle::hold`], without copying blocks that lie in several extents.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
+    pub async fn lend(
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
         is_use: bool,
         deadline: Deadline,
-    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
+    ) -> Result<Vec<Option<BlockLease>>, RequestError> {
         let parts = self.parts(addresses);
         let asks = parts.iter().map(|part| async {
             let shard = self.shard(part.shard)?;
@@ -81,20 +109,11 @@ impl CacheHandle {
             };
             let lent = shard.ask(&permit, wanted, deadline, ShardMsg::Get).await?;
             self.inner.seconds.get.record(watch.elapsed());
-            Ok::<_, RequestError>(lent)
+            let opened = lent.into_iter().map(|lent| open(shard, lent?));
+            Ok::<_, RequestError>(opened.collect())
         });
         let answers = try_join_all(asks).await?;
-
-        let mut blocks: Vec<_> = addresses.iter().map(|_| None).collect();
-        for (part, lent) in parts.iter().zip(answers) {
-            let shard = self.shard(part.shard)?;
-            for (place, lent) in part.places.iter().zip(lent) {
-                if let (Some(block), Some(lent)) = (blocks.get_mut(*place), lent) {
-                    *block = open(shard, lent);
-                }
-            }
-        }
-        Ok(blocks)
+        Ok(in_order(&parts, answers, None))
     }
 
     /// Which of these blocks are here. Each that is stays for `ms` milliseconds, at most for as long as the node allows,
@@ -120,16 +139,7 @@ impl CacheHandle {
             Ok::<_, RequestError>(held)
         });
         let answers = try_join_all(asks).await?;
-
-        let mut held = vec![false; addresses.len()];
-        for (part, answer) in parts.iter().zip(answers) {
-            for (place, is_held) in part.places.iter().zip(answer) {
-                if let Some(to) = held.get_mut(*place) {
-                    *to = is_held;
-                }
-            }
-        }
-        Ok(held)
+        Ok(in_order(&parts, answers, false))
     }
 
     /// Blocks that a shard holds, from a number on (0, then what the last page said), at most `blocks_max`. An order.
@@ -191,16 +201,7 @@ impl CacheHandle {
             Ok::<_, RequestError>(outcomes)
         });
         let answers = try_join_all(asks).await?;
-
-        let mut outcomes = vec![PinOutcome::Absent; addresses.len()];
-        for (part, answer) in parts.iter().zip(answers) {
-            for (place, outcome) in part.places.iter().zip(answer) {
-                if let Some(to) = outcomes.get_mut(*place) {
-                    *to = outcome;
-                }
-            }
-        }
-        Ok(outcomes)
+        Ok(in_order(&parts, answers, PinOutcome::Absent))
     }
 
     /// Says that a chain is expected to be used in about so many milliseconds. A hint: of each run the last block that is here is
@@ -262,6 +263,25 @@ fn keys(part: &Part, addresses: &[BlockAddress]) -> Vec<BlockKey> {
         .collect()
 }
 
+/// The shards' answers in the order of the request.
+fn in_order<T: Clone>(parts: &[Part], answers: Vec<Vec<T>>, absent: T) -> Vec<T> {
+    let mut ordered = vec![absent; parts.iter().map(|part| part.places.len()).sum()];
+    for (part, answer) in parts.iter().zip(answers) {
+        for (place, item) in part.places.iter().zip(answer) {
+            if let Some(to) = ordered.get_mut(*place) {
+                *to = item;
+            }
+        }
+    }
+    ordered
+}
+
+/// Each block in one piece.
+fn whole(leases: Vec<Option<BlockLease>>) -> Vec<Option<LeasedBlock>> {
+    let leases = leases.into_iter();
+    leases.map(|lease| lease.map(LeasedBlock::from)).collect()
+}
+
 /// Where the chain breaks first: each shard says how many of its own pieces' leading blocks it
 /// holds, so the first block that a shard lacks is at the place after those.
 fn leading(parts: &[Part], held: &[usize], chain: usize) -> usize {
@@ -273,7 +293,7 @@ fn leading(parts: &[Part], held: &[usize], chain: usize) -> usize {
 }
 
 /// A lent block as its reader sees it; a device that fails makes it a miss.
-fn open(shard: &ShardPort, lent: LentBlock) -> Option<LeasedBlock> {
+fn open(shard: &ShardPort, lent: LentBlock) -> Option<BlockLease> {
     match lent.open() {
         Ok(block) => block,
         Err(error) => {

@@ -8,9 +8,10 @@ use parking_lot::Mutex;
 use ultrakv_cache::{Budget, Fit, PolicyKind};
 
 use super::CacheHandle;
+use super::oversize::Loans;
 use crate::RequestError;
 use crate::clock::Deadline;
-use crate::plan::{GROWTH_MAX, budgets};
+use crate::plan::{BLOCK_BYTES_MAX, GROWTH_MAX};
 use crate::shard::ShardMsg;
 
 /// The whole node's limits, and how they are cut over its shards.
@@ -20,8 +21,8 @@ pub(crate) struct NodeLimits {
     weights: Vec<u32>,
     page_bytes: u32,
     bytes_at_start: u64,
-    /// Held while a change is under way, so that two of them do not mix.
-    changing: tokio::sync::Mutex<()>,
+    /// Locked while a change is under way, so that two of them do not mix.
+    pub(super) loans: tokio::sync::Mutex<Loans>,
 }
 
 impl NodeLimits {
@@ -31,7 +32,7 @@ impl NodeLimits {
             weights,
             page_bytes,
             bytes_at_start: budget.bytes_max,
-            changing: tokio::sync::Mutex::default(),
+            loans: tokio::sync::Mutex::default(),
         }
     }
 }
@@ -119,6 +120,25 @@ impl CacheHandle {
         self.budget().bytes_max
     }
 
+    /// The largest block that is stored whatever the number of shards.
+    #[must_use]
+    pub fn block_bytes_max(&self) -> u64 {
+        BLOCK_BYTES_MAX.min(self.bytes_max() / 4)
+    }
+
+    /// The smallest budget in bytes of any shard, without loans for oversize blocks.
+    #[must_use]
+    pub fn shard_bytes_min(&self) -> u64 {
+        let weights = self
+            .inner
+            .limits
+            .weights
+            .iter()
+            .map(|weight| u64::from(*weight));
+        let lightest = weights.clone().filter(|weight| *weight > 0).min();
+        (self.bytes_max() / weights.sum::<u64>().max(1)).saturating_mul(lightest.unwrap_or(1))
+    }
+
     /// The node's budget in tokens; none when bytes alone bind.
     #[must_use]
     pub fn tokens_max(&self) -> Option<u64> {
@@ -136,9 +156,22 @@ impl CacheHandle {
         deadline: Deadline,
     ) -> Result<bool, BudgetError> {
         let limits = &self.inner.limits;
-        let _changing = limits.changing.lock().await;
+        let mut loans = limits.loans.lock().await;
         limits.check(&budget)?;
-        let parts = budgets(&budget, &limits.weights, limits.page_bytes);
+        let fitted = loans.fitted(&budget);
+        self.distribute(budget, fitted, &mut loans, deadline).await
+    }
+
+    /// Cuts a budget with these loans over the shards, and makes both the current ones unless pins or kept entries are in the way.
+    pub(super) async fn distribute(
+        &self,
+        budget: Budget,
+        loans: Loans,
+        current: &mut Loans,
+        deadline: Deadline,
+    ) -> Result<bool, BudgetError> {
+        let limits = &self.inner.limits;
+        let parts = loans.budgets(&budget, &limits.weights, limits.page_bytes);
         let shards = || self.inner.shards.iter();
         // Asked of all before any of them lets a block go.
         let asks = shards().zip(&parts).map(|(shard, part)| async move {
@@ -153,6 +186,7 @@ impl CacheHandle {
         try_join_all(asks).await?;
 
         *limits.budget.lock() = budget;
+        *current = loans;
         for (shard, part) in shards().zip(parts) {
             shard.order(|orders| orders.budget = part);
         }
@@ -189,7 +223,7 @@ impl CacheHandle {
         policy: PolicyKind,
         deadline: Deadline,
     ) -> Result<u64, RequestError> {
-        let _changing = self.inner.limits.changing.lock().await;
+        let _changing = self.inner.limits.loans.lock().await;
         let shards = || self.inner.shards.iter();
         shards().for_each(|shard| shard.order(|orders| orders.policy = policy));
         let asks = shards().map(|shard| async move {

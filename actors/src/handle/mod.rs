@@ -8,9 +8,11 @@ mod blocks;
 mod budget;
 mod gate;
 mod guests;
+mod oversize;
 mod policy;
 mod put;
 mod quotas;
+mod writer;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -23,8 +25,8 @@ pub use budget::BudgetError;
 pub(crate) use budget::NodeLimits;
 pub(crate) use gate::{Gate, Permit};
 pub use policy::NEXT_MAX;
-pub(crate) use put::fill;
-pub use put::{BlockPut, PutError, Stored};
+pub use put::{Admission, BlockPut, PutError, Stored};
+pub use writer::BlockWriter;
 
 use crate::RequestError;
 use crate::clock::Deadline;

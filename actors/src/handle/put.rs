@@ -3,21 +3,17 @@
 //! The shard never touches the payload, and nobody sees the block before its last byte is written.
 //! It must never know what a block holds.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use ultrakv_cache::{
     BlockAddress, BlockHeader, BlockKey, Pin, PutRefusal, ReserveBlock, Retain, Term,
 };
 
-use super::CacheHandle;
-use super::gate::Permit;
+use super::{BlockWriter, CacheHandle};
 use crate::clock::Deadline;
-use crate::device::TierError;
-use crate::shard::{Committed, Reservation, Reserved, ShardMsg};
+use crate::shard::{Reserved, ShardMsg};
 use crate::{Domain, RequestError};
-
-/// Payloads up to this are copied where the caller stands: some tens of microseconds. Larger ones,
-/// whose fresh pages the kernel must also clear, go to a thread that may block.
-const COPY_INLINE_BYTES_MAX: u64 = 256 << 10;
 
 /// A block to store.
 #[derive(Clone, Debug)]
@@ -81,6 +77,15 @@ impl PutError {
     }
 }
 
+/// What a shard made of a request for pages.
+#[derive(Debug)]
+pub enum Admission {
+    /// Pages to fill.
+    Pages(Box<BlockWriter>),
+    /// No bytes are needed: the block is known, or not admitted.
+    Settled(Stored),
+}
+
 impl CacheHandle {
     /// Stores a block. When this returns it can be found; before, it could not. When the caller
     /// gives up in between, the pages are given back.
@@ -96,9 +101,27 @@ impl CacheHandle {
         if u64::try_from(put.payload.len()).ok() != Some(put.header.payload_bytes) {
             return Err(PutRefusal::Malformed.into());
         }
+        let admission = self.reserve(domain, &put, deadline).await?;
+        match admission {
+            Admission::Pages(writer) => writer.put(&put, deadline).await,
+            Admission::Settled(stored) => Ok(stored),
+        }
+    }
+
+    /// Reserves pages for a block whose bytes are still to come. The payload and the checksum of `put` are ignored.
+    ///
+    /// # Errors
+    /// When the block was refused, or when no answer came.
+    pub async fn reserve(
+        &self,
+        domain: &Domain,
+        put: &BlockPut,
+        deadline: Deadline,
+    ) -> Result<Admission, PutError> {
         let shard = self.shard(self.inner.placement.run(&put.address.run))?;
         let watch = shard.clock.stopwatch();
         let permit = shard.gate.enter_with(put.header.payload_bytes)?;
+        let loan = self.borrow_for(shard, put, deadline).await?;
         let block = ReserveBlock {
             key: put.address.key,
             run: put.address.run,
@@ -114,66 +137,21 @@ impl CacheHandle {
             // The guard ends it, whatever happens here.
             term: Term::Held,
         };
-        let reserved = shard
-            .ask(&permit, Box::new(block), deadline, ShardMsg::Reserve)
-            .await;
-        let reserved = reserved?;
-        let reservation = match reserved {
-            Reserved::Pages(reservation) => reservation,
-            Reserved::Known => return Ok(Stored::Known),
+        let reserved = shard.ask(&permit, Box::new(block), deadline, ShardMsg::Reserve);
+        let reserved = reserved.await?;
+        match reserved {
+            Reserved::Pages(reservation) => {
+                let mut writer = BlockWriter::new(Arc::clone(shard), reservation, permit, put);
+                writer.timer = Some((watch, self.inner.seconds.put.clone()));
+                writer.loan = loan;
+                Ok(Admission::Pages(Box::new(writer)))
+            }
+            Reserved::Known => Ok(Admission::Settled(Stored::Known)),
             Reserved::NotAdmitted => {
                 shard.not_admitted.increment();
-                return Ok(Stored::NotAdmitted);
+                Ok(Admission::Settled(Stored::NotAdmitted))
             }
-            Reserved::Refused(why) => return Err(why.into()),
-        };
-        let (filled, permit) = fill(reservation, put, permit).await?;
-        let reservation = match filled {
-            Ok(Some(reservation)) => reservation,
-            Ok(None) => return Err(PutRefusal::Malformed.into()),
-            Err(error) => {
-                shard.tier_failed("a block was not written", &error);
-                return Ok(Stored::NotAdmitted);
-            }
-        };
-
-        let life = reservation.life();
-        let committed = shard
-            .answer(&life, reservation.commit(permit)?, deadline)
-            .await?;
-        self.inner.seconds.put.record(watch.elapsed());
-        match committed {
-            Committed::Stored => Ok(Stored::Copies(1)),
-            Committed::Known => Ok(Stored::Known),
-            // Its domain was purged while it was written.
-            Committed::Refused(PutRefusal::Gone) => Ok(Stored::NotAdmitted),
-            Committed::Refused(why) => Err(why.into()),
+            Reserved::Refused(why) => Err(why.into()),
         }
     }
-}
-
-/// Checks the payload against its header and fills a reservation's pages; gives none when they
-/// disagree. The permit goes along, so that a caller who leaves meanwhile frees it only with the
-/// pages.
-pub(crate) async fn fill(
-    reservation: Reservation,
-    put: BlockPut,
-    permit: Permit,
-) -> Result<(Result<Option<Reservation>, TierError>, Permit), RequestError> {
-    let small = put.header.payload_bytes <= COPY_INLINE_BYTES_MAX;
-    let copy = move || {
-        // The last place where wrong bytes can be told from right ones: a local read checks none.
-        if !put.header.verify(&put.address.key, &put.payload) {
-            return (Ok(None), permit);
-        }
-        let filled = reservation.fill(&put.payload);
-        (filled.map(|()| Some(reservation)), permit)
-    };
-    if small {
-        return Ok(copy());
-    }
-    // The only way to fail is that the runtime is shutting down.
-    tokio::task::spawn_blocking(copy)
-        .await
-        .map_err(|_| RequestError::Stopped)
 }

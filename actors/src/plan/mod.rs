@@ -37,6 +37,9 @@ const LEASE_MS_MAX: u32 = 60_000;
 /// which nothing is paid for but four bytes a page.
 pub const GROWTH_MAX: u64 = 2;
 
+/// The largest block that a node stores if its budget is at least four times that.
+pub const BLOCK_BYTES_MAX: u64 = 256 << 20;
+
 /// How many requests and payload bytes may be in flight at one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GateLimits {
@@ -243,13 +246,23 @@ impl NodePlan {
         self.devices.iter().map(|device| device.weight).collect()
     }
 
+    /// The bytes that a shard may come to hold: all of the node's, if it is small enough to need loans for oversize blocks.
+    fn bytes_reachable(&self, shard: &Budget) -> u64 {
+        let largest = BLOCK_BYTES_MAX.min(self.budget.bytes_max / 4);
+        if is_oversize(largest, shard.bytes_max) {
+            self.budget.bytes_max
+        } else {
+            shard.bytes_max
+        }
+    }
+
     /// Each shard's part, in the devices' order. Sums are exactly the node's limits.
     pub(crate) fn shards(&self) -> Vec<ShardPlan> {
         let budgets = budgets(&self.budget, &self.weights(), self.page_bytes);
         let shard = |(index, budget): (usize, Budget)| ShardPlan {
             config: ShardConfig {
                 page_bytes: self.page_bytes,
-                arena_bytes: budget.bytes_max.saturating_mul(GROWTH_MAX),
+                arena_bytes: self.bytes_reachable(&budget).saturating_mul(GROWTH_MAX),
                 policy: self.policy,
                 // A number of its own for each shard: the same draws everywhere would miss the same blocks.
                 policy_setup: Setup {
@@ -263,6 +276,11 @@ impl NodePlan {
         };
         budgets.into_iter().enumerate().map(shard).collect()
     }
+}
+
+/// Whether a block is too large to be kept within a shard's own budget.
+pub(crate) const fn is_oversize(block_bytes: u64, shard_bytes: u64) -> bool {
+    block_bytes > shard_bytes / 2
 }
 
 /// A node's limits cut over its shards. Sums are exactly the node's.

@@ -56,6 +56,11 @@ impl Actor for ShardActor {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             ShardMsg::Match(ask) => answer(state, ask, match_chain),
+            ShardMsg::Contains(ask) => answer(state, ask, |state, keys| {
+                let now = state.link.port.clock.now();
+                let contains = |key| state.shard.contains(key, now);
+                keys.iter().map(contains).collect()
+            }),
             ShardMsg::Get(ask) => answer(state, ask, get),
             ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Tell(_) => {
                 handle_list(state, message);
@@ -79,9 +84,13 @@ impl Actor for ShardActor {
             }),
             ShardMsg::Commit {
                 reservation,
+                checksum,
                 permit,
                 reply,
-            } => commit(state, reservation, permit, reply),
+            } => {
+                state.shard.seal(reservation, checksum);
+                commit(state, reservation, permit, reply);
+            }
             ShardMsg::Abort { reservation } => {
                 state.feed(Event::Abort { reservation });
             }

@@ -59,28 +59,23 @@ impl LentBlock {
         }
     }
 
-    /// The block as its reader sees it. Pages in one piece are shown as they lie, and the loan
-    /// lasts until the last clone of the payload is dropped; pages in several are copied together,
-    /// on the caller's task, and the loan ends here.
-    pub(crate) fn open(self) -> Result<Option<LeasedBlock>, TierError> {
-        let Self {
-            header,
-            ttl_ms,
-            loan,
-        } = self;
-        let Some(claim) = &loan.claim else {
+    /// The block as its reader sees it. The loan lasts until the last clone of an extent is dropped.
+    pub(crate) fn open(self) -> Result<Option<BlockLease>, TierError> {
+        let Some(claim) = &self.loan.claim else {
             return Ok(None);
         };
-        let bytes = claim.bytes(header.payload_bytes)?;
-        let payload = if claim.is_contiguous() {
-            Bytes::from_owner(OnLoan { bytes, _loan: loan })
-        } else {
-            bytes
-        };
-        Ok(Some(LeasedBlock {
-            header,
-            payload,
-            ttl_ms,
+        let mut extents = claim.extents(self.header.payload_bytes)?;
+        let loan = Arc::new(self.loan);
+        for extent in &mut extents {
+            *extent = Bytes::from_owner(OnLoan {
+                bytes: std::mem::take(extent),
+                _loan: Arc::clone(&loan),
+            });
+        }
+        Ok(Some(BlockLease {
+            header: self.header,
+            extents,
+            ttl_ms: self.ttl_ms,
         }))
     }
 }
@@ -88,7 +83,7 @@ impl LentBlock {
 /// What the payload's bytes keep alive.
 struct OnLoan {
     bytes: Bytes,
-    _loan: Loan,
+    _loan: Arc<Loan>,
 }
 
 impl AsRef<[u8]> for OnLoan {
@@ -118,6 +113,42 @@ impl AsRef<[u8]> for LeasedBlock {
     }
 }
 
+/// A leased block in the pieces in which it is stored. Unlike [`LeasedBlock`], it never costs a copy.
+#[derive(Clone, Debug)]
+pub struct BlockLease {
+    /// What the payload is.
+    pub header: BlockHeader,
+    /// The payload, in order. The lease ends when the last clone of the last piece is dropped.
+    pub extents: Vec<Bytes>,
+    /// Milliseconds it had left when it was lent; none for no limit.
+    pub ttl_ms: Option<u64>,
+}
+
+impl From<LeasedBlock> for BlockLease {
+    fn from(block: LeasedBlock) -> Self {
+        Self {
+            header: block.header,
+            extents: vec![block.payload],
+            ttl_ms: block.ttl_ms,
+        }
+    }
+}
+
+impl From<BlockLease> for LeasedBlock {
+    /// Several extents are copied together, which ends the lease.
+    fn from(lease: BlockLease) -> Self {
+        let payload = match <[Bytes; 1]>::try_from(lease.extents) {
+            Ok([only]) => only,
+            Err(several) => several.concat().into(),
+        };
+        Self {
+            header: lease.header,
+            payload,
+            ttl_ms: lease.ttl_ms,
+        }
+    }
+}
+
 /// Pages on loan to a writer, who fills and commits them, or drops this.
 #[derive(Debug)]
 pub(crate) struct Reservation {
@@ -137,10 +168,10 @@ impl Reservation {
         }
     }
 
-    /// Copies the payload into the pages.
-    pub(crate) fn fill(&self, payload: &[u8]) -> Result<(), TierError> {
-        let filled = self.claim.as_ref().map(|claim| claim.fill(payload));
-        filled.unwrap_or(Ok(()))
+    /// The claim on its pages.
+    pub(crate) fn pages(&mut self) -> &mut Claim {
+        let claim = self.claim.as_mut();
+        claim.unwrap_or_else(|| unreachable!("the claim ends only with the reservation"))
     }
 
     /// The life of the shard that gave the pages.
@@ -151,6 +182,7 @@ impl Reservation {
     /// Asks to make the block visible; gives where the answer will come.
     pub(crate) fn commit(
         mut self,
+        checksum: u64,
         permit: Permit,
     ) -> Result<oneshot::Receiver<Committed>, RequestError> {
         // The writer's claim ends before the shard may lend the pages to a reader.
@@ -159,6 +191,7 @@ impl Reservation {
         let (reply, answer) = oneshot::channel();
         self.life.send(ShardMsg::Commit {
             reservation: self.id,
+            checksum,
             permit,
             reply,
         })?;

@@ -30,6 +30,8 @@ pub(crate) struct Ask<Q, A> {
 pub(crate) enum ShardMsg {
     /// How many leading blocks are here?
     Match(Ask<Vec<BlockKey>, usize>),
+    /// Which of these blocks are here?
+    Contains(Ask<Vec<BlockKey>, Vec<bool>>),
     /// Lend blocks.
     Get(Ask<Wanted, Vec<Option<LentBlock>>>),
     /// Keep blocks until a time is over; which are there?
@@ -47,6 +49,7 @@ pub(crate) enum ShardMsg {
     /// The pages are filled. Without a deadline of its own: the work is done.
     Commit {
         reservation: ReservationId,
+        checksum: u64,
         permit: Permit,
         reply: oneshot::Sender<Committed>,
     },

@@ -19,7 +19,7 @@ mod state;
 
 pub(crate) use actor::{ShardActor, ShardLink};
 pub(crate) use arenas::Arenas;
-pub use lease::LeasedBlock;
+pub use lease::{BlockLease, LeasedBlock};
 pub(crate) use lease::{LentBlock, Reservation};
 pub use message::{ArenaPurge, BlockPage};
 pub(crate) use message::{Candidate, Committed, Relief, Reserved, ShardMsg, Turn, Wanted};

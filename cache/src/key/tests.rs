@@ -225,3 +225,24 @@ proptest! {
         prop_assert!(BlockKey::from_bytes(bytes).slot() < SLOT_COUNT);
     }
 }
+
+#[test]
+fn a_key_of_a_namespace_covers_domain_model_layout_and_every_name_before_it() {
+    let last = |domain: &EffectiveDomain, model: &str, layout: &str, names: &[&str]| {
+        let names = names.iter().map(|name| name.as_bytes());
+        let chain = Namespace::new(domain, model, layout.as_bytes()).chain(names);
+        chain.last().unwrap().key
+    };
+    let other = DomainSecret::from_bytes([1; 32]).effective(0, b"salt");
+    let keys = [
+        last(&domain(), "ab", "", &["x", "y"]),
+        last(&other, "ab", "", &["x", "y"]),
+        last(&domain(), "a", "", &["x", "y"]),
+        last(&domain(), "a", "b", &["x", "y"]),
+        last(&domain(), "ab", "", &["z", "y"]),
+        last(&domain(), "ab", "", &["y"]),
+        last(&domain(), "ab", "", &["xy"]),
+    ];
+    assert_eq!(BTreeSet::from(keys).len(), keys.len());
+    assert_eq!(keys[0], last(&domain(), "ab", "", &["x", "y"]));
+}

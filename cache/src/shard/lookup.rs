@@ -12,6 +12,12 @@ use crate::shard::{count, rank_of};
 use crate::time::Now;
 
 impl Shard {
+    /// Whether a block could be lent at `now`. It does not count as a use.
+    pub fn contains(&self, key: &BlockKey, now: Now) -> bool {
+        self.find_live(key)
+            .is_some_and(|id| now < self.table.records[id.0].expires())
+    }
+
     pub(super) fn match_chain(
         &mut self,
         ticket: Ticket,

@@ -214,6 +214,13 @@ impl Shard {
             .ok_or(Denied::Refused(PutRefusal::NoRoom))
     }
 
+    /// Sets the checksum of a reserved block, for writers that learn it only as the bytes arrive. To be called before the commit.
+    pub fn seal(&mut self, reservation: ReservationId, checksum: u64) {
+        if let Some(reservation) = self.reservations.get_mut(reservation) {
+            reservation.block.header.checksum = checksum;
+        }
+    }
+
     pub(super) fn commit(&mut self, ticket: Ticket, reservation: ReservationId) -> Effect {
         let Some(reservation) = self.reservations.close(reservation) else {
             return Effect::Refused {

@@ -1,0 +1,137 @@
+//! Fills a block's reserved pages piece by piece, and commits them.
+//!
+//! Each piece is hashed in the pages, right after it was written. The checksum therefore covers what is stored even if the
+//! source changes meanwhile, and costs no second pass over memory.
+
+use std::sync::Arc;
+
+use metrics::Histogram;
+use ultrakv_cache::{Checksum, PutRefusal};
+
+use super::gate::Permit;
+use super::oversize::LoanInUse;
+use super::{BlockPut, PutError, Stored};
+use crate::clock::{Deadline, Stopwatch};
+use crate::device::TierError;
+use crate::shard::{Committed, Reservation, ShardPort};
+
+/// Reserved pages. Dropping the writer gives them back.
+#[derive(Debug)]
+pub struct BlockWriter {
+    shard: Arc<ShardPort>,
+    reservation: Reservation,
+    permit: Permit,
+    checksum: Checksum,
+    written_bytes: u64,
+    payload_bytes: u64,
+    pub(super) timer: Option<(Stopwatch, Histogram)>,
+    pub(super) loan: Option<LoanInUse>,
+}
+
+impl BlockWriter {
+    pub(crate) fn new(
+        shard: Arc<ShardPort>,
+        reservation: Reservation,
+        permit: Permit,
+        put: &BlockPut,
+    ) -> Self {
+        Self {
+            shard,
+            reservation,
+            permit,
+            checksum: put.header.begin_checksum(&put.address.key),
+            written_bytes: 0,
+            payload_bytes: put.header.payload_bytes,
+            timer: None,
+            loan: None,
+        }
+    }
+
+    /// Lends `fill` the next part of the pages, at most [`Checksum::CHUNK_BYTES`]. It returns how many bytes it wrote there.
+    ///
+    /// # Errors
+    /// When the device fails; the block cannot be stored then.
+    pub fn write_with(
+        &mut self,
+        mut fill: impl FnMut(&mut [u8]) -> usize,
+    ) -> Result<(), TierError> {
+        let position = self.written_bytes;
+        let left = usize::try_from(self.payload_bytes - position).unwrap_or(usize::MAX);
+        let mut fill_and_hash = |pages: &mut [u8]| {
+            let written = fill(pages).min(pages.len());
+            self.checksum.update(pages.split_at(written).0);
+            self.written_bytes += u64::try_from(written).unwrap_or(0);
+            written
+        };
+        let pages = self.reservation.pages();
+        pages
+            .write_with(
+                position,
+                left.min(Checksum::CHUNK_BYTES),
+                &mut fill_and_hash,
+            )
+            .inspect_err(|error| self.shard.tier_failed("a block was not written", error))
+    }
+
+    /// Gives the pages back, and returns a copy of the bytes written so far.
+    ///
+    /// # Errors
+    /// When the device fails.
+    pub fn into_written(mut self) -> Result<Vec<u8>, TierError> {
+        Ok(self
+            .reservation
+            .pages()
+            .extents(self.written_bytes)?
+            .concat())
+    }
+
+    /// Makes the block visible.
+    ///
+    /// # Errors
+    /// When bytes are missing, when the shard refuses, or when no answer came.
+    pub async fn commit(self, deadline: Deadline) -> Result<Stored, PutError> {
+        if self.written_bytes != self.payload_bytes {
+            return Err(PutRefusal::Malformed.into());
+        }
+        let life = self.reservation.life();
+        let answer = self
+            .reservation
+            .commit(self.checksum.finish(), self.permit)?;
+        let committed = self.shard.answer(&life, answer, deadline).await?;
+        if let Some((watch, seconds)) = self.timer {
+            seconds.record(watch.elapsed());
+        }
+        match committed {
+            Committed::Stored => Ok(Stored::Copies(1)),
+            Committed::Known => Ok(Stored::Known),
+            // Its domain was purged while it was written.
+            Committed::Refused(PutRefusal::Gone) => Ok(Stored::NotAdmitted),
+            Committed::Refused(why) => Err(why.into()),
+        }
+    }
+
+    /// Copies a whole payload, and commits it if it has the checksum of its header.
+    pub(crate) async fn put(
+        mut self,
+        put: &BlockPut,
+        deadline: Deadline,
+    ) -> Result<Stored, PutError> {
+        let mut rest = &*put.payload;
+        while !rest.is_empty() {
+            let copied = self.write_with(|pages| {
+                let piece = rest.split_off(..pages.len()).unwrap_or_default();
+                pages.copy_from_slice(piece);
+                piece.len()
+            });
+            if copied.is_err() {
+                return Ok(Stored::NotAdmitted);
+            }
+            // A chunk takes microseconds; the runtime decides when other tasks are due.
+            tokio::task::consume_budget().await;
+        }
+        if self.checksum.finish() != put.header.checksum {
+            return Err(PutRefusal::Malformed.into());
+        }
+        self.commit(deadline).await
+    }
+}
