@@ -13,6 +13,7 @@
 //! A block is never wrong: its checksum is compared where it arrives. Any doubt is a miss.
 
 mod ahead;
+mod direct;
 mod feed;
 mod fetch;
 mod gates;
@@ -34,6 +35,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
+pub use direct::{Endpoint, Location};
 pub use feed::BlockReports;
 pub use hold::Exists;
 pub use lacks::Lacks;

@@ -44,6 +44,8 @@ pub struct MemberPlan {
     pub(crate) bulk_bind: SocketAddr,
     pub(crate) advertise: Option<String>,
     pub(crate) bulk_advertise: Option<String>,
+    /// Where clients reach the HTTP listener; empty when unknown.
+    pub(crate) client_address: String,
     pub(crate) bulk_plain: bool,
     pub(crate) origin: Origin,
     pub(crate) zone: String,
@@ -73,6 +75,23 @@ impl ClusterPlan {
             member: data.and_then(|data| member(&settings.cluster, data)),
             reports: None,
         }
+    }
+
+    /// Advertises the HTTP listener, so that clients can come straight to this member: as `binary.advertise`, else as the
+    /// address it is `bound` to, with the host that peers use in place of a wildcard.
+    #[must_use]
+    pub fn advertising(mut self, settings: &ultrakv_config::Settings, bound: SocketAddr) -> Self {
+        if let Some(member) = &mut self.member {
+            let peers = member.advertise.clone().unwrap_or(member.bind.to_string());
+            let own = match peers.rsplit_once(':') {
+                Some((host, _)) if bound.ip().is_unspecified() => {
+                    format!("{host}:{}", bound.port())
+                }
+                _ => bound.to_string(),
+            };
+            member.client_address = settings.binary.advertise.clone().unwrap_or(own);
+        }
+        self
     }
 }
 
@@ -104,6 +123,7 @@ fn member(settings: &ClusterSettings, data: PathBuf) -> Option<MemberPlan> {
         bulk_bind: settings.bulk_bind,
         advertise: settings.advertise.clone(),
         bulk_advertise: settings.bulk_advertise.clone(),
+        client_address: String::new(),
         bulk_plain: settings.bulk_plain,
         origin: match (settings.found, settings.join.as_slice()) {
             (true, []) => Origin::Found,

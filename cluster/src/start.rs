@@ -436,7 +436,7 @@ fn reach_out(
     let addresses = Addresses {
         control: told(&member.advertise, quic.local_addr().map_err(address)?),
         bulk: told(&member.bulk_advertise, blocks.local_addr()),
-        door: String::new(),
+        door: member.client_address.clone(),
     };
     let lanes = Arc::new(Lanes { quic, bulk: blocks });
     Ok(Outside {

@@ -35,9 +35,9 @@ pub use problem::{ConfigError, Origin, Problem, Warning};
 pub use profile::{Field, FieldKind, Fields, Keep, Method, Mount, Profile, Route, Words};
 pub use schema::schema;
 pub use settings::{
-    ADMIN_SERVICE, AuditSettings, AuthSettings, BlockEncoding, CacheSettings, ClusterSettings,
-    DEFAULT_SERVICE, Devices, DoorSettings, ERROR_PPM_DEFAULT, EncodingSettings, KvDtype,
-    LimitSettings, LogFormat, LogSettings, ModelSettings, ModelSource, NodeSettings,
+    ADMIN_SERVICE, AuditSettings, AuthSettings, BinarySettings, BlockEncoding, CacheSettings,
+    ClusterSettings, DEFAULT_SERVICE, Devices, DoorSettings, ERROR_PPM_DEFAULT, EncodingSettings,
+    KvDtype, LimitSettings, LogFormat, LogSettings, ModelSettings, ModelSource, NodeSettings,
     OutboundSettings, ProcessSettings, Rung, ServiceDoorSettings, ServiceSettings, ServiceStorage,
     Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings, WAIT_MAX_DEFAULT,
     WEIGHT_DEFAULT,

@@ -20,7 +20,7 @@ mod outbound;
 mod service;
 
 pub use cluster::ClusterSettings;
-pub use doors::{AuditSettings, AuthSettings, DoorSettings, TlsSettings};
+pub use doors::{AuditSettings, AuthSettings, BinarySettings, DoorSettings, TlsSettings};
 pub use encoding::{BlockEncoding, ERROR_PPM_DEFAULT, EncodingSettings, Rung, ServiceStorage};
 pub use options::StrategyOptions;
 pub(crate) use options::{millionths, share};
@@ -52,6 +52,8 @@ pub struct Settings {
     pub http: DoorSettings,
     /// The admin door.
     pub admin: DoorSettings,
+    /// The binary protocol for inference engines.
+    pub binary: BinarySettings,
     /// The cluster it belongs to.
     pub cluster: ClusterSettings,
     /// How much is cached, where, and what goes first.
@@ -304,6 +306,8 @@ pub struct ProcessSettings {
 pub struct LimitSettings {
     /// The largest request body.
     pub body_bytes_max: u64,
+    /// The largest body of a request that stores blocks.
+    pub upload_bytes_max: u64,
     /// Requests a door works on at the same time.
     pub requests_concurrent_max: u32,
     /// Connections a door keeps open, idle ones included.
@@ -361,6 +365,7 @@ impl Default for Settings {
             },
             http: DoorSettings::plain(ports::loopback(ports::HTTP)),
             admin: DoorSettings::plain(ports::loopback(ports::ADMIN)),
+            binary: BinarySettings::default(),
             cluster: ClusterSettings::default(),
             cache: CacheSettings::default(),
             model: ModelSettings::default(),
@@ -434,6 +439,8 @@ impl Default for LimitSettings {
     fn default() -> Self {
         Self {
             body_bytes_max: 32 * MIB,
+            // The largest block, and the framing of a batch.
+            upload_bytes_max: 257 * MIB,
             requests_concurrent_max: 512,
             connections_max: 4_096,
             request_timeout: Duration::from_secs(120),

@@ -321,4 +321,11 @@ fn derive(loaded: &mut Loaded) {
     if !typed("cache.entry_bytes_max") {
         cache.entry_bytes_max = cache.entry_bytes_max.min(cache.bytes_max / 8);
     }
+    let settings = &mut loaded.settings;
+    if !typed("limits.upload_bytes_max") && typed("limits.body_bytes_max") {
+        settings.limits.upload_bytes_max = settings.limits.body_bytes_max;
+    }
+    if !typed("binary.local") && settings.http.tls_client_ca.is_some() {
+        settings.binary.local = false;
+    }
 }

@@ -20,7 +20,8 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Entropy, Node};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::{DoorSettings, LimitSettings, Settings, Warning};
-use ultrakv_gateway_kv::KvState;
+use ultrakv_gateway_core::gate::Gate;
+use ultrakv_gateway_kv::{BinaryProtocol, KvState};
 use ultrakv_model::Engine;
 
 use crate::audit::{Audit, Writing};
@@ -36,7 +37,10 @@ use crate::limits::{self, Limits};
 use crate::openapi;
 use crate::outbound::{Outbound, TargetError};
 use crate::process::Processor;
-use crate::server::{BoundDoor, DoorPlan, ListeningDoor, OpenConnections, OpenDoor, Tls, TlsError};
+use crate::server::{
+    BoundDoor, DoorPlan, ListeningDoor, LocalSocket, LocalSocketError, OpenConnections, OpenDoor,
+    Tls, TlsError,
+};
 use crate::service::{self, Catalogue, ProfileError};
 use crate::stack::Stack;
 use crate::state::AppState;
@@ -173,6 +177,9 @@ impl StartError {
     #[must_use]
     pub fn hint(&self) -> String {
         match self {
+            Self::Bind { source, .. } if source.get_ref().is_some_and(|cause| cause.is::<LocalSocketError>()) => {
+                "let binary.socket be a free path of at most 107 bytes in a folder that this user may write".to_owned()
+            }
             Self::Bind { door, source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
                 format!(
                     "another process listens there, perhaps another node: stop it, or choose another port with {} \
@@ -209,12 +216,21 @@ impl StartError {
 #[derive(Debug)]
 pub struct HeldDoors {
     http: BoundDoor,
+    local: Option<LocalSocket>,
     admin: BoundDoor,
     services: Vec<(Door, BoundDoor)>,
     catalogue: Catalogue,
     access: Access,
     warnings: Vec<Warning>,
     connections: OpenConnections,
+}
+
+impl HeldDoors {
+    /// Where the main listener is bound.
+    #[must_use]
+    pub const fn http(&self) -> SocketAddr {
+        self.http.address()
+    }
 }
 
 /// Holds the addresses of the doors and reads the token file. Nobody can connect yet.
@@ -258,6 +274,7 @@ pub fn hold(settings: &Settings) -> Result<HeldDoors, StartError> {
         services.push((door, bound));
     }
     Ok(HeldDoors {
+        local: bind_local(settings, http.address())?,
         http,
         admin,
         services,
@@ -295,6 +312,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     } = parts;
     let HeldDoors {
         http,
+        local,
         admin,
         services,
         catalogue,
@@ -335,7 +353,11 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     access.follow(&draining);
     let settings = Arc::new(settings);
     let state = AppState {
-        kv: KvState::new(cluster.clone(), Arc::clone(&settings)),
+        kv: KvState::new(
+            cluster.clone(),
+            Arc::clone(&settings),
+            local.as_ref().map(LocalSocket::name),
+        ),
         processor,
         tasks: tasks.clone(),
         webhooks: webhooks.clone(),
@@ -358,6 +380,13 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         uptime: clock.stopwatch(),
     };
     door::quotas::warn_of_small(&state);
+    let gate = Gate {
+        access: access.clone(),
+        rates: state.rates.clone(),
+        limits: limits.clone(),
+        clock: clock.clone(),
+    };
+    let http = http.with_binary(Arc::new(BinaryProtocol::new(state.kv.clone(), gate)), local);
     let opener = Opener { state, access };
     let admin = opener.open(admin, Door::Admin, admin_limits);
     let services = services.into_iter().map(|(door, listening)| {
@@ -557,6 +586,25 @@ fn bind(
         address,
         source,
     })
+}
+
+/// The Unix socket, unless it is switched off or the main listener would refuse its clients, which count as loopback.
+fn bind_local(settings: &Settings, address: SocketAddr) -> Result<Option<LocalSocket>, StartError> {
+    if !settings.binary.local || !Places::new(&settings.http).allows_loopback() {
+        return Ok(None);
+    }
+    match LocalSocket::bind(settings.binary.socket.as_deref()) {
+        Ok(socket) => Ok(Some(socket)),
+        Err(error) if settings.binary.socket.is_none() => {
+            tracing::warn!(%error, "engines on this machine will use TCP");
+            Ok(None)
+        }
+        Err(error) => Err(StartError::Bind {
+            door: Door::Http,
+            address,
+            source: io::Error::other(error),
+        }),
+    }
 }
 
 fn listen(door: Door, bound: BoundDoor) -> Result<ListeningDoor, StartError> {

@@ -70,6 +70,16 @@ pub fn describe() {
         Unit::Count,
         "Blocks whose checksum did not hold when they were read; answered as missing."
     );
+    describe_counter!(
+        "ultrakv_binary_requests_total",
+        Unit::Count,
+        "Requests of the binary protocol, by operation and error code."
+    );
+    describe_counter!(
+        "ultrakv_binary_bytes_total",
+        Unit::Bytes,
+        "Block bytes loaded and stored by the binary protocol."
+    );
     describe_admission();
     describe_tasks();
 }

@@ -37,6 +37,7 @@ pub(crate) struct Running {
 pub(crate) async fn boot(loaded: Loaded, recorded: PrometheusHandle) -> Result<Running, Failure> {
     let held = ultrakv_gateway::hold(&loaded.settings).map_err(|error| closed(&error))?;
     let cluster_plan = ClusterPlan::from_settings(&loaded.settings, VERSION);
+    let cluster_plan = cluster_plan.advertising(&loaded.settings, held.http());
     let checked = cluster_plan.check(&Clock::machine());
     checked.map_err(|error| unclustered(&error))?;
     let engine = model(&loaded.settings).await?;

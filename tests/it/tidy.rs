@@ -18,7 +18,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("wire", &[]),
     ("actors", &["cache", "config", "wire"]),
     ("cluster", &["actors", "cache", "config", "wire"]),
-    ("gateway/core", &["actors", "cache", "cluster", "config"]),
+    (
+        "gateway/core",
+        &["actors", "cache", "cluster", "config", "wire"],
+    ),
     (
         "gateway/kv",
         &[

@@ -77,10 +77,10 @@ impl Limits {
         payload_bytes_max: 4 * 1024 * 1024,
         cover: Cover::Whole,
     };
-    /// For lanes of block bytes: some blocks of a large model in one payload.
+    /// For block bytes: the largest block in one payload. Nodes of the first release take 64 MiB, and refuse more.
     pub const BULK: Self = Self {
         header_bytes_max: 256 * 1024,
-        payload_bytes_max: 64 * 1024 * 1024,
+        payload_bytes_max: 256 * 1024 * 1024,
         cover: Cover::Head,
     };
 

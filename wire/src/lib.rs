@@ -2,6 +2,7 @@
 //!
 //! This crate does no I/O and needs no runtime, so clients can build on it.
 
+pub mod client;
 mod entropy;
 pub mod frame;
 pub mod hex_id;

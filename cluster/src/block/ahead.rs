@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockPut, Domain, LeasedBlock, PrefetchSink, Stored, Whereabouts};
+use ultrakv_actors::{BlockPut, Domain, PrefetchSink, Stored, Whereabouts};
 use ultrakv_cache::prefetch::{Held, Landing, LinkId, Wanted};
 use ultrakv_cache::{BlockAddress, Pin};
 
@@ -123,11 +123,11 @@ impl Inner {
     }
 
     /// Tells the prefetch actor what a request asks for, what of it is here, and what is wanted of others.
-    pub(super) fn tell_demand(
+    pub(super) fn tell_demand<B>(
         &self,
         domain: &Domain,
         asked: &[BlockAddress],
-        (here, wants): (&[Option<LeasedBlock>], &[(usize, Want)]),
+        (here, wants): (&[Option<B>], &[(usize, Want)]),
         order: Order,
     ) {
         let prefetch = self.parts.cache.prefetch();

@@ -311,7 +311,7 @@ impl Inner {
         blocks + known.count()
     }
 
-    fn is_there(&self, node: NodeId) -> bool {
+    pub(super) fn is_there(&self, node: NodeId) -> bool {
         node == self.parts.me || self.parts.layout.standing(node) != Standing::Down
     }
 
@@ -326,10 +326,10 @@ impl Inner {
     }
 
     /// What is to be asked of others beside the blocks that are here, by place.
-    fn wants(
+    pub(super) fn wants<B>(
         &self,
         addresses: &[BlockAddress],
-        here: &[Option<LeasedBlock>],
+        here: &[Option<B>],
     ) -> Vec<(usize, Want)> {
         let mut wants = Vec::new();
         for (place, (address, here)) in addresses.iter().zip(here).enumerate() {
@@ -351,7 +351,7 @@ impl Inner {
     }
 
     /// The same blocks with what others gave.
-    async fn fill(
+    pub(super) async fn fill(
         self: &Arc<Self>,
         domain: &Domain,
         addresses: &[BlockAddress],

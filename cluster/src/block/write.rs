@@ -32,6 +32,9 @@ const COPY_INLINE_BYTES_MAX: usize = 256 << 10;
 /// Bytes, in KiB, of copies on their way that nobody waits for: a quarter of a gibibyte.
 const BEHIND_KIB_MAX: usize = 256 << 10;
 
+/// The speed that a write to another node is given time for, about half a gigabit a second.
+const SLOW_LINK_BYTES_PER_MS: u64 = 64 << 10;
+
 /// Writes blocks, here and elsewhere.
 #[derive(Clone)]
 pub(super) struct Writer {
@@ -161,7 +164,8 @@ impl Writer {
                     .await
             } else {
                 let left = writer.clock.remaining(deadline) * 3 / 4;
-                let most = Duration::from_millis(writer.options.write_ms_max);
+                let transfer_ms = put.header.payload_bytes / SLOW_LINK_BYTES_PER_MS;
+                let most = Duration::from_millis(writer.options.write_ms_max + transfer_ms);
                 let soon = writer.clock.deadline(left.min(most));
                 let puts = [put];
                 let sent = writer.send(node, &domain, &puts, is_committed, soon);

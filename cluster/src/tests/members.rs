@@ -168,6 +168,7 @@ fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
         bulk_bind: any_port,
         advertise: None,
         bulk_advertise: None,
+        client_address: String::new(),
         bulk_plain: false,
         origin,
         zone: String::new(),

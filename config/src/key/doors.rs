@@ -1,4 +1,4 @@
-//! The settings of sections `http`, `admin`, `auth` and `audit`: where doors listen, who may come in, what is written down of it.
+//! The settings of sections `http`, `binary`, `admin`, `auth` and `audit`: where doors listen, who may come in, what is written down of it.
 
 use super::ours::{BYTES_MAX, bytes, count, setting};
 use super::{Key, Meaning};
@@ -54,6 +54,24 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Origins,
         http.cors_origins,
         "Web pages of other sites that may call, such as https://tools.example.com."
+    ),
+    setting!(
+        "binary.advertise",
+        Kind::Endpoint,
+        binary.advertise,
+        "The host and port by which engines reach this node's HTTP listener. Default: http.bind, with the host of cluster.advertise in place of a wildcard."
+    ),
+    setting!(
+        "binary.local",
+        Kind::Flag,
+        binary.local,
+        "Whether engines on this machine may use a Unix socket and shared memory. Off by default if http.tls_client_ca is set, because the socket has no TLS."
+    ),
+    setting!(
+        "binary.socket",
+        Kind::Path,
+        binary.socket,
+        "The path of that socket, for containers that share a volume. Default: a random name in the abstract namespace."
     ),
     setting!(
         "admin.bind",

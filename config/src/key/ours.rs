@@ -371,6 +371,13 @@ pub(super) const KEYS: &[Key] = &[
         limits.body_bytes_max,
         "The largest request body."
     ),
+    bytes!(
+        "limits.upload_bytes_max",
+        1 << 10,
+        4 << 30,
+        limits.upload_bytes_max,
+        "The largest body of an HTTP request that stores blocks. If only limits.body_bytes_max is set, it has that value."
+    ),
     setting!(
         "limits.requests_concurrent_max",
         count(1 << 20),

@@ -64,6 +64,27 @@ impl DoorSettings {
     }
 }
 
+/// The binary protocol, which shares the port of the HTTP listener and adds a Unix socket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BinarySettings {
+    /// The host and port by which clients reach this node; derived from `http.bind` without it.
+    pub advertise: Option<String>,
+    /// Whether the Unix socket is opened.
+    pub local: bool,
+    /// Its path; a name in the abstract namespace without it.
+    pub socket: Option<PathBuf>,
+}
+
+impl Default for BinarySettings {
+    fn default() -> Self {
+        Self {
+            advertise: None,
+            local: true,
+            socket: None,
+        }
+    }
+}
+
 /// Who may come in.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuthSettings {

@@ -4,6 +4,7 @@
 //! in one voice on every route. The size and pace of bodies is bounded before this file sees them (see `limits`).
 
 mod document;
+mod streamed;
 
 use axum::body::{Bytes, HttpBody};
 use axum::extract::{FromRequest, FromRequestParts, Request};
@@ -18,6 +19,7 @@ use crate::limits::{BodyGate, BodyRoom, discard};
 use crate::problem::Problem;
 
 pub use self::document::Document;
+pub use self::streamed::Streamed;
 
 /// A JSON body, complete and of the right shape.
 #[derive(Debug, Clone)]

@@ -8,6 +8,7 @@ pub mod auth;
 pub mod edge;
 pub mod extract;
 mod followed;
+pub mod gate;
 pub mod language;
 pub mod limits;
 pub mod openapi;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
@@ -52,6 +52,7 @@ pub struct Limits {
     clock: Clock,
     request_timeout: Duration,
     body_bytes_max: u64,
+    upload_bytes_max: u64,
     requests: Arc<Semaphore>,
     requests_max: usize,
     body_memory: Arc<Semaphore>,
@@ -62,6 +63,7 @@ pub struct Limits {
 pub(crate) struct BodyGate {
     /// The most bytes the body may have.
     pub(crate) bytes_max: u64,
+    is_upload: bool,
     memory: Arc<Semaphore>,
 }
 
@@ -94,16 +96,32 @@ impl Limits {
     pub fn new(door: Door, clock: Clock, settings: &ultrakv_config::LimitSettings) -> Self {
         let requests_max = usize::try_from(settings.requests_concurrent_max).unwrap_or(usize::MAX);
         let memory = settings.body_bytes_max.saturating_mul(BODIES_IN_MEMORY);
+        let memory = if door == Door::Http {
+            memory.max(settings.upload_bytes_max)
+        } else {
+            memory
+        };
         let units = usize::try_from(memory).unwrap_or(usize::MAX) / BODY_UNIT_BYTES;
         Self {
             door,
             clock,
             request_timeout: settings.request_timeout,
             body_bytes_max: settings.body_bytes_max,
+            upload_bytes_max: settings.upload_bytes_max,
             requests: Arc::new(Semaphore::new(requests_max.min(Semaphore::MAX_PERMITS))),
             requests_max,
             body_memory: Arc::new(Semaphore::new(units.clamp(1, Semaphore::MAX_PERMITS))),
         }
+    }
+
+    /// A permit for one more request in progress.
+    pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        Arc::clone(&self.requests).try_acquire_owned().map_err(|_| {
+            let most = self.requests_max;
+            Problem::busy(format!(
+                "the listener works on {most} requests, as many as it may"
+            ))
+        })
     }
 
     /// Requests in progress.
@@ -140,16 +158,17 @@ pub fn connections_max(door: Door, asked: u32) -> usize {
 pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) -> Response {
     let place = if limits.door.is_public(request.uri().path()) {
         None
-    } else if let Ok(place) = Arc::clone(&limits.requests).try_acquire_owned() {
-        Some(place)
     } else {
-        let told = format!(
-            "the door works on {} requests, as many as it may",
-            limits.requests_max
-        );
-        return Problem::busy(told).into_response();
+        match limits.enter() {
+            Ok(place) => Some(place),
+            Err(problem) => return problem.into_response(),
+        }
     };
-    if declared_length(request.headers()).is_some_and(|length| length > limits.body_bytes_max) {
+    // Uploads are checked by their routes, which know the limit on blocks too.
+    let is_upload = limits.door == Door::Http && is_upload(request.method(), request.uri().path());
+    if !is_upload
+        && declared_length(request.headers()).is_some_and(|length| length > limits.body_bytes_max)
+    {
         discard(request.into_body());
         return body_too_large(limits.body_bytes_max).into_response();
     }
@@ -166,7 +185,12 @@ pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) ->
     let deadline = deadline.unwrap_or_else(|| limits.clock.deadline(within));
     let deadline = deadline.min(limits.clock.deadline(wanted));
     let gate = BodyGate {
-        bytes_max: limits.body_bytes_max,
+        bytes_max: if is_upload {
+            limits.upload_bytes_max
+        } else {
+            limits.body_bytes_max
+        },
+        is_upload,
         memory: Arc::clone(&limits.body_memory),
     };
     parts.extensions.insert(deadline);
@@ -192,7 +216,25 @@ pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) ->
     })
 }
 
+/// Whether a request stores blocks.
+fn is_upload(method: &Method, path: &str) -> bool {
+    method == Method::PUT && path.starts_with("/v1/kv/blocks/")
+        || method == Method::POST && path == "/v1/kv/put"
+}
+
 impl BodyGate {
+    /// 413 for a body beyond the limit.
+    pub(crate) fn check(&self, bytes: u64) -> Result<(), Problem> {
+        if bytes <= self.bytes_max {
+            return Ok(());
+        }
+        let problem = body_too_large(self.bytes_max);
+        if self.is_upload {
+            return Err(problem.hint("send less at once, or raise limits.upload_bytes_max"));
+        }
+        Err(problem)
+    }
+
     /// Room for a body that is about to be read.
     pub(crate) const fn room(self) -> BodyRoom {
         BodyRoom {
@@ -209,9 +251,7 @@ impl BodyRoom {
     /// # Errors
     /// 413 beyond the body's own bound, 429 when the door's memory for bodies is used up.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Problem> {
-        if u64::try_from(bytes).unwrap_or(u64::MAX) > self.gate.bytes_max {
-            return Err(body_too_large(self.gate.bytes_max));
-        }
+        self.gate.check(u64::try_from(bytes).unwrap_or(u64::MAX))?;
         let missing = bytes
             .div_ceil(BODY_UNIT_BYTES)
             .saturating_sub(self.units_held);
@@ -249,7 +289,8 @@ pub(crate) fn body_too_large(bytes_max: u64) -> Problem {
 }
 
 /// 408: the sender took too long.
-fn body_too_slow() -> Problem {
+#[must_use]
+pub fn body_too_slow() -> Problem {
     Problem::new(
         StatusCode::REQUEST_TIMEOUT,
         "body_too_slow",
@@ -354,6 +395,7 @@ mod tests {
     fn gate(bytes_max: u64, units: usize) -> BodyGate {
         BodyGate {
             bytes_max,
+            is_upload: false,
             memory: Arc::new(Semaphore::new(units)),
         }
     }

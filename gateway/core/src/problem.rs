@@ -268,6 +268,14 @@ impl Problem {
         &self.0.detail
     }
 
+    /// The seconds after which the caller should come back, if the problem names them.
+    #[must_use]
+    pub fn retry_after_seconds(&self) -> Option<u32> {
+        let mut headers = self.0.headers.iter();
+        let (_, value) = headers.find(|(name, _)| name == header::RETRY_AFTER)?;
+        value.to_str().ok()?.parse().ok()
+    }
+
     /// The body in RFC 9457's shape.
     #[must_use]
     pub fn body(&self, request_id: Option<&str>) -> ProblemBody {

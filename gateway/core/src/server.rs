@@ -12,7 +12,9 @@
 //! This file knows nothing about routes, callers or problems; it serves a router.
 
 mod activity;
+mod binary;
 mod connection;
+mod local;
 mod refuse;
 mod tls;
 
@@ -22,6 +24,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use futures::future::Either;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -32,7 +35,10 @@ use self::activity::IdleList;
 use self::connection::ConnectionPlan;
 use self::refuse::Refuser;
 
+pub use self::activity::InProgress;
+pub use self::binary::{BinaryHandler, Client, Stream, Transport};
 pub(crate) use self::connection::Peer;
+pub use self::local::{LocalSocket, LocalSocketError};
 pub use self::tls::Tls;
 pub use self::tls::TlsError;
 
@@ -105,11 +111,12 @@ pub struct BoundDoor {
 }
 
 /// A door that listens and accepts nobody yet.
-#[derive(Debug)]
 pub struct ListeningDoor {
     plan: DoorPlan,
     listener: TcpListener,
     address: SocketAddr,
+    binary: Option<Arc<dyn BinaryHandler>>,
+    local: Option<LocalSocket>,
 }
 
 /// A door that serves. Dropping it does not close it; [`OpenDoor::close`] does.
@@ -155,6 +162,8 @@ impl BoundDoor {
             plan: self.plan,
             listener: self.socket.listen(BACKLOG)?,
             address: self.address,
+            binary: None,
+            local: None,
         })
     }
 
@@ -165,6 +174,16 @@ impl BoundDoor {
 }
 
 impl ListeningDoor {
+    /// Also serves the binary protocol: on the same port, and on `local`.
+    #[must_use]
+    pub fn with_binary(self, handler: Arc<dyn BinaryHandler>, local: Option<LocalSocket>) -> Self {
+        Self {
+            binary: Some(handler),
+            local,
+            ..self
+        }
+    }
+
     /// Starts serving.
     pub fn open(self, router: Router, clock: Clock) -> OpenDoor {
         let door = OpenDoor {
@@ -180,6 +199,7 @@ impl ListeningDoor {
             connections: ConnectionPlan {
                 name: self.plan.name,
                 router,
+                binary: self.binary,
                 tls: self.plan.tls.clone(),
                 clock,
                 header_timeout: self.plan.header_timeout,
@@ -193,7 +213,7 @@ impl ListeningDoor {
         if let Some(tls) = &acceptor.plan.tls {
             tls.follow(door.draining.clone());
         }
-        door.tasks.spawn(acceptor.run(self.listener));
+        door.tasks.spawn(acceptor.run(self.listener, self.local));
         door
     }
 }
@@ -228,15 +248,22 @@ struct Acceptor {
 }
 
 impl Acceptor {
-    async fn run(self, listener: TcpListener) {
-        loop {
+    async fn run(self, listener: TcpListener, local: Option<LocalSocket>) {
+        while !self.connections.draining.is_cancelled() {
+            let accept_local = async { Some(local.as_ref()?.accept().await) };
             let accepted = tokio::select! {
-                biased;
                 () = self.connections.draining.cancelled() => return,
-                accepted = listener.accept() => accepted,
+                accepted = listener.accept() => accepted.map(Either::Left),
+                Some(accepted) = accept_local => accepted.map(Either::Right),
             };
             match accepted {
-                Ok((stream, peer)) => self.admit(stream, peer).await,
+                Ok(Either::Left((stream, peer))) => self.admit(stream, peer).await,
+                Ok(Either::Right(stream)) => {
+                    if let Some(place) = self.place().await {
+                        let (plan, idle) = (self.connections.clone(), self.idle.clone());
+                        self.spawn(place, connection::serve_local(stream, plan, idle));
+                    }
+                }
                 Err(error) => {
                     tracing::warn!(door = self.plan.name, %error, "cannot accept a connection");
                     metrics::counter!("ultrakv_connections_failed_total", "door" => self.plan.name)
@@ -248,10 +275,7 @@ impl Acceptor {
     }
 
     async fn admit(&self, stream: TcpStream, peer: SocketAddr) {
-        metrics::counter!("ultrakv_connections_total", "door" => self.plan.name).increment(1);
         let Some(place) = self.place().await else {
-            metrics::counter!("ultrakv_connections_refused_total", "door" => self.plan.name)
-                .increment(1);
             // Words in plain HTTP mean nothing to a client that waits for TLS, and a handshake is what there is no room for.
             if self.plan.tls.is_none() {
                 self.refuser.refuse(stream, &self.tasks);
@@ -261,6 +285,10 @@ impl Acceptor {
         // Answers are small and waited for; a socket that cannot be told so still works.
         let _ = stream.set_nodelay(true);
         let serve = connection::serve(stream, peer, self.connections.clone(), self.idle.clone());
+        self.spawn(place, serve);
+    }
+
+    fn spawn(&self, place: OwnedSemaphorePermit, serve: impl Future<Output = ()> + Send + 'static) {
         let counted = self.plan.connections.enter();
         self.tasks.spawn(async move {
             serve.await;
@@ -268,8 +296,19 @@ impl Acceptor {
         });
     }
 
-    /// A free place, made by closing the connection that has been idle longest when there is none.
+    /// A permit for a new connection, which is counted either way.
     async fn place(&self) -> Option<OwnedSemaphorePermit> {
+        metrics::counter!("ultrakv_connections_total", "door" => self.plan.name).increment(1);
+        let place = self.free_place().await;
+        if place.is_none() {
+            metrics::counter!("ultrakv_connections_refused_total", "door" => self.plan.name)
+                .increment(1);
+        }
+        place
+    }
+
+    /// A free place, made by closing the connection that has been idle longest when there is none.
+    async fn free_place(&self) -> Option<OwnedSemaphorePermit> {
         if let Ok(place) = Arc::clone(&self.places).try_acquire_owned() {
             return Some(place);
         }

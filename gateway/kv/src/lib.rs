@@ -1,8 +1,10 @@
 //! The storage APIs of a node: K/V blocks for inference engines, and small versioned entries.
 
+mod binary;
 mod blocks;
 mod entries;
 pub mod name;
+mod upload;
 
 use std::sync::Arc;
 
@@ -11,7 +13,9 @@ use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::Settings;
 use utoipa_axum::router::OpenApiRouter;
 
+pub use crate::binary::BinaryProtocol;
 use crate::blocks::HeldLeases;
+use crate::upload::Pools;
 
 /// The furthest next use that a hint may name: ten minutes.
 pub const NEXT_USE_MS_MAX: u32 = 600_000;
@@ -23,15 +27,23 @@ pub struct KvState {
     settings: Arc<Settings>,
     clock: Clock,
     leases: HeldLeases,
+    pools: Pools,
+    local_socket: Option<Arc<str>>,
 }
 
 impl KvState {
-    /// The storage APIs of this node.
+    /// The storage APIs of this node. `local_socket` names its Unix socket to clients.
     #[must_use]
-    pub fn new(cluster: ClusterHandle, settings: Arc<Settings>) -> Self {
+    pub fn new(
+        cluster: ClusterHandle,
+        settings: Arc<Settings>,
+        local_socket: Option<&str>,
+    ) -> Self {
         let clock = cluster.clock().clone();
         Self {
             leases: HeldLeases::new(clock.clone()),
+            pools: Pools::new(cluster.cache().bytes_max()),
+            local_socket: local_socket.map(Arc::from),
             cluster,
             settings,
             clock,
@@ -52,5 +64,7 @@ impl KvState {
 }
 
 fn routes() -> OpenApiRouter<KvState> {
-    blocks::router().merge(entries::router())
+    blocks::router()
+        .merge(entries::router())
+        .merge(binary::router())
 }

@@ -17,7 +17,7 @@ use crate::KvState;
 pub(crate) const NAME_BYTES_MAX: usize = 512;
 
 /// The longest salt.
-const SALT_BYTES_MAX: usize = 256;
+pub(crate) const SALT_BYTES_MAX: usize = 256;
 
 /// A caller's own separation inside its service: names under different salts are different blocks.
 const SALT: &str = "x-ultrakv-salt";

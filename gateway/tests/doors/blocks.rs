@@ -6,15 +6,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::house::{House, failure, json, send, settings};
 
-const FRAMES: &str = "application/vnd.ultrakv.blocks";
+pub(crate) const FRAMES: &str = "application/vnd.ultrakv.blocks";
 
-fn put(house: &House, name: &str, payload: &[u8]) -> RequestBuilder {
+pub(crate) fn put(house: &House, name: &str, payload: &[u8]) -> RequestBuilder {
     house
         .http(Method::PUT, &format!("/v1/kv/blocks/{name}"))
         .body(payload.to_vec())
 }
 
-fn get(house: &House, name: &str) -> RequestBuilder {
+pub(crate) fn get(house: &House, name: &str) -> RequestBuilder {
     house.http(Method::GET, &format!("/v1/kv/blocks/{name}"))
 }
 
@@ -23,7 +23,13 @@ fn exists(house: &House, body: &Value) -> RequestBuilder {
 }
 
 /// One frame of a batch put, as a client writes it.
-fn frame(name: &str, parent: &str, tokens: u32, checksum: Option<u64>, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(
+    name: &str,
+    parent: &str,
+    tokens: u32,
+    checksum: Option<u64>,
+    payload: &[u8],
+) -> Vec<u8> {
     let flags = u16::from(checksum.is_some()) + 2 * u16::from(!parent.is_empty());
     let mut bytes = Vec::new();
     bytes.extend_from_slice(&flags.to_le_bytes());

@@ -3,6 +3,8 @@
 //! - [`routes`]: every route is documented and every documented route is served;
 //! - [`documented`]: every route that the original system documents, with its documented body;
 //! - [`blocks`]: the block API;
+//! - [`uploads`]: large, slow and concurrent uploads of blocks;
+//! - [`binary`]: the binary protocol;
 //! - [`encoding`]: blocks that are stored encoded;
 //! - [`hints`]: what clients say of blocks to come;
 //! - [`cache`]: figures, health, clearing, the self-test;
@@ -31,6 +33,7 @@
 )]
 
 mod admin;
+mod binary;
 mod blocks;
 mod business;
 mod cache;
@@ -53,4 +56,5 @@ mod tasks;
 mod tls;
 mod tokens;
 mod tune;
+mod uploads;
 mod webhooks;

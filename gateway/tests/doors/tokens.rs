@@ -10,10 +10,10 @@ use crate::house::{
     House, failure, json, once_it_keeps_entries, send, settings, settings_with_services,
 };
 
-const ADMIN: &str = "admin-token-0123456789";
+pub(crate) const ADMIN: &str = "admin-token-0123456789";
 
 /// A node whose token file lets only its operator in.
-async fn locked() -> House {
+pub(crate) async fn locked() -> House {
     locked_with(settings()).await
 }
 
@@ -25,7 +25,7 @@ async fn locked_with(mut settings: Settings) -> House {
     House::open(settings).await
 }
 
-fn create(house: &House, sent: &Value) -> RequestBuilder {
+pub(crate) fn create(house: &House, sent: &Value) -> RequestBuilder {
     let request = house.admin(Method::POST, "/v1/tokens");
     request.bearer_auth(ADMIN).json(sent)
 }

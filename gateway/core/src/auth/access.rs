@@ -204,15 +204,32 @@ impl Access {
     /// does; 400 when the headers contradict themselves or name no configured service; 429 when too many wrong tokens came from there.
     pub fn caller(&self, door: Door, asked: Asked<'_>) -> Result<Caller, Problem> {
         let named = single(asked.headers, &SERVICE)?;
+        let token = if self.is_open() {
+            None
+        } else {
+            token(asked.headers)?
+        };
+        self.authenticate(door, token, named, asked.verb, asked.address)
+    }
+
+    /// As [`Self::caller`], for a token and a service name that came by any protocol.
+    pub(crate) fn authenticate(
+        &self,
+        door: Door,
+        token: Option<&str>,
+        named: Option<&str>,
+        verb: Verb,
+        address: IpAddr,
+    ) -> Result<Caller, Problem> {
         let grant = match self.proofs() {
-            Some(proofs) => self.grant(proofs, &asked)?,
+            Some(proofs) => self.grant(proofs, token, address)?,
             None => Grant {
-                identity: Identity::address(asked.address),
+                identity: Identity::address(address),
                 scopes: Arc::new(Scopes::everything()),
                 proof: Proof::Unending,
             },
         };
-        self.admit(door, named, &grant, &asked)
+        self.admit(door, named, &grant, verb, address)
     }
 
     /// The caller who signed a request, and the digest that its body must have.
@@ -262,7 +279,7 @@ impl Access {
                 .hint("sign when you send, and keep the clock right: x-ultrakv-time is in seconds since 1970"));
         }
         let named = single(asked.headers, &SERVICE)?;
-        let caller = self.admit(door, named, &grant, &asked)?;
+        let caller = self.admit(door, named, &grant, asked.verb, asked.address)?;
         let name = format!("{}/{}", shown.name, shown.nonce);
         if registry.is_first(&name, signature::NONCE_SECONDS).await? {
             return Ok(caller);
@@ -277,15 +294,16 @@ impl Access {
         door: Door,
         named: Option<&str>,
         grant: &Grant,
-        asked: &Asked<'_>,
+        verb: Verb,
+        address: IpAddr,
     ) -> Result<Caller, Problem> {
-        let service = chosen(door, named, &grant.scopes, asked.verb)?;
+        let service = chosen(door, named, &grant.scopes, verb)?;
         if self.services.contains(service) || door.service() == Some(service) {
-            self.check_place(service, asked.address)?;
+            self.check_place(service, address)?;
             return Ok(Caller {
                 service: service.to_owned(),
                 identity: grant.identity.clone(),
-                address: Some(asked.address),
+                address: Some(address),
                 scopes: Arc::clone(&grant.scopes),
                 proof: grant.proof.clone(),
             });
@@ -297,11 +315,16 @@ impl Access {
         )
     }
 
-    fn grant(&self, proofs: &Proofs, asked: &Asked<'_>) -> Result<Grant, Problem> {
-        let Some(token) = token(asked.headers)? else {
+    fn grant(
+        &self,
+        proofs: &Proofs,
+        token: Option<&str>,
+        address: IpAddr,
+    ) -> Result<Grant, Problem> {
+        let Some(token) = token else {
             return Err(unauthorized("token_missing", "this door asks for a token"));
         };
-        let attempt = Attempt::token(asked.address, token);
+        let attempt = Attempt::token(address, token);
         self.check(&attempt)?;
         let grant = self.worth(proofs, token);
         self.judged(&attempt, grant.as_ref().err());

@@ -49,6 +49,16 @@ impl Places {
         }
     }
 
+    /// Whether clients on loopback are answered.
+    #[must_use]
+    pub fn allows_loopback(&self) -> bool {
+        answers(
+            &self.allow,
+            &self.deny,
+            std::net::Ipv4Addr::LOCALHOST.into(),
+        )
+    }
+
     /// Who sent a request that came from `peer`.
     ///
     /// # Errors

@@ -173,7 +173,7 @@ pub(super) struct Shown<'h> {
 }
 
 /// Whether a request says that it is signed.
-pub(super) fn is_one(headers: &HeaderMap) -> bool {
+pub(crate) fn is_one(headers: &HeaderMap) -> bool {
     headers.contains_key(SIGNATURE)
 }
 

@@ -42,25 +42,18 @@ pub fn buckets(caller: &Caller, measure: Measure) -> Vec<Bucket> {
 
 /// Has a request answered, and takes what both weigh out of its caller's quotas. Who has nothing left is refused.
 pub(crate) async fn weigh(counting: &Arc<dyn Counting>, request: Request, next: Next) -> Response {
-    let buckets = match request.extensions().get::<Caller>() {
-        Some(caller) => buckets(caller, Measure::Kibibytes),
-        None => Vec::new(),
+    let tab = match request.extensions().get::<Caller>() {
+        Some(caller) => Tab::open(counting, caller).await,
+        None => Ok(None),
     };
-    if buckets.is_empty() {
-        return next.run(request).await;
-    }
-    for (client, rate) in &buckets {
-        let standing = counting.charge(client, *rate, 0).await;
-        if !standing.is_granted {
+    let tab = match tab {
+        Ok(Some(tab)) => Arc::new(tab),
+        Ok(None) => return next.run(request).await,
+        Err(problem) => {
             super::discard(request.into_body());
-            return used_up(Duration::from_millis(standing.wait_ms)).into_response();
+            return problem.into_response();
         }
-    }
-    let tab = Arc::new(Tab {
-        counting: Arc::clone(counting),
-        buckets,
-        bytes: AtomicU64::new(0),
-    });
+    };
     let weighed = |body, tab| Body::new(WeighedBody { body, tab });
     let request = request.map(|body| weighed(body, Arc::clone(&tab)));
     next.run(request).await.map(|body| weighed(body, tab))
@@ -76,10 +69,35 @@ fn used_up(wait: Duration) -> Problem {
 }
 
 /// What one request and its answer weigh so far. It is paid when the last of both is gone.
-struct Tab {
+pub(crate) struct Tab {
     counting: Arc<dyn Counting>,
     buckets: Vec<Bucket>,
     bytes: AtomicU64,
+}
+
+impl Tab {
+    /// Starts counting for a caller that has byte quotas; 429 if one of them is used up.
+    pub(crate) async fn open(
+        counting: &Arc<dyn Counting>,
+        caller: &Caller,
+    ) -> Result<Option<Self>, Problem> {
+        let buckets = buckets(caller, Measure::Kibibytes);
+        for (client, rate) in &buckets {
+            let standing = counting.charge(client, *rate, 0).await;
+            if !standing.is_granted {
+                return Err(used_up(Duration::from_millis(standing.wait_ms)));
+            }
+        }
+        Ok((!buckets.is_empty()).then(|| Self {
+            counting: Arc::clone(counting),
+            buckets,
+            bytes: AtomicU64::new(0),
+        }))
+    }
+
+    pub(crate) fn add(&self, bytes: u64) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
 }
 
 impl Drop for Tab {
@@ -124,7 +142,7 @@ impl HttpBody for WeighedBody {
             && let Some(data) = frame.data_ref()
         {
             let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
-            self.tab.bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.tab.add(bytes);
         }
         polled
     }

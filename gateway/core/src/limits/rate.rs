@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use ultrakv_cluster::{Allowance, ClientKey, ClusterHandle};
 use ultrakv_config::{Rate, Settings};
 
-use super::quota::{Bucket, buckets, weigh};
+use super::quota::{Bucket, Tab, buckets, weigh};
 use crate::auth::{Caller, Door, Measure};
 use crate::problem::Problem;
 
@@ -26,6 +26,9 @@ const LIMIT: HeaderName = HeaderName::from_static("ratelimit-limit");
 const REMAINING: HeaderName = HeaderName::from_static("ratelimit-remaining");
 const RESET: HeaderName = HeaderName::from_static("ratelimit-reset");
 const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
+
+/// The routes that count against `limits.block_rate`.
+const BLOCK_ROUTES: &str = "/v1/kv/";
 
 /// Counter: requests beyond their client's rate. Labels: `door`, `service`.
 const LIMITED: &str = "ultrakv_rate_limited_total";
@@ -123,12 +126,11 @@ impl RateGate {
     }
 
     /// Whose request it is and which rate is its; none when nothing counts it.
-    fn claim(&self, request: &Request) -> Option<Claim> {
+    fn claim(&self, caller: &Caller, path: &str) -> Option<Claim> {
         let rates = self.rates.as_ref()?;
-        let caller = request.extensions().get::<Caller>()?;
         let mut own = buckets(caller, Measure::Requests).into_iter();
         let first = own.next().unwrap_or_else(|| {
-            let (class, rate) = rates.of(self.door, request.uri().path(), &caller.service);
+            let (class, rate) = rates.of(self.door, path, &caller.service);
             let client = client(class, &caller.service, caller.identity.as_str());
             (client, rate)
         });
@@ -160,6 +162,18 @@ impl RateGate {
             }
         }
         Ok(())
+    }
+
+    /// Counts a request for blocks that did not come by HTTP, and starts counting its bytes if the caller has a quota of them.
+    pub(crate) async fn count_blocks(&self, caller: &Caller) -> Result<Option<Tab>, Problem> {
+        let Some(claim) = self.claim(caller, BLOCK_ROUTES) else {
+            return Ok(None);
+        };
+        let (rate, allowance) = self.count(claim).await;
+        if !allowance.is_granted {
+            return Err(beyond(rate, allowance));
+        }
+        Tab::open(&self.counting, caller).await
     }
 
     /// The same rates at another door.
@@ -217,7 +231,7 @@ impl Rates {
     /// The rate of a request, and the name of the bucket that it is counted in.
     fn of(&self, door: Door, path: &str, service: &str) -> (&'static str, Rate) {
         let (class, rate) = match door {
-            Door::Http if path.starts_with("/v1/kv/") => ("blocks", self.blocks),
+            Door::Http if path.starts_with(BLOCK_ROUTES) => ("blocks", self.blocks),
             Door::Http => ("engine", self.engine),
             Door::Service(_) => ("service", self.service),
             Door::Admin => return ("admin", self.admin),
@@ -228,7 +242,8 @@ impl Rates {
 
 /// The layer itself.
 pub async fn hold(State(gate): State<RateGate>, request: Request, next: Next) -> Response {
-    let Some(claim) = gate.claim(&request) else {
+    let caller = request.extensions().get::<Caller>();
+    let Some(claim) = caller.and_then(|caller| gate.claim(caller, request.uri().path())) else {
         return next.run(request).await;
     };
     let (rate, allowance) = gate.count(claim).await;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -48,6 +48,7 @@ pub(crate) struct Activity {
     state: Mutex<State>,
     changed: Notify,
     evicted: Arc<Notify>,
+    is_kept: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -71,7 +72,7 @@ pub(crate) enum Phase {
 
 /// A request in progress; ends when dropped.
 #[derive(Debug)]
-pub(crate) struct InProgress {
+pub struct InProgress {
     activity: Arc<Activity>,
     id: u64,
 }
@@ -91,6 +92,7 @@ impl Activity {
             state: Mutex::new(state),
             changed: Notify::new(),
             evicted,
+            is_kept: AtomicBool::new(false),
         })
     }
 
@@ -109,6 +111,15 @@ impl Activity {
             activity: Arc::clone(self),
             id,
         }
+    }
+
+    /// Exempts the connection from the limit on idle time, or ends that.
+    pub(super) fn keep_open(&self, is_kept: bool) {
+        self.is_kept.store(is_kept, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_kept(&self) -> bool {
+        self.is_kept.load(Ordering::Relaxed)
     }
 
     /// What the connection is doing now.

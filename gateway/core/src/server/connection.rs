@@ -1,10 +1,10 @@
-//! One connection: HTTP/1.1 or HTTP/2 by its first bytes, served until it ends or its time is up.
+//! One connection: HTTP/1.1, HTTP/2 or the binary protocol by its first bytes, served until it ends or its time is up.
 //!
 //! hyper's own head timer starts only after the protocol is known, so a connection that sends nothing would never meet it;
 //! the rules of time live here instead, once for both protocols.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -18,12 +18,14 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_wire::client::{ALPN, MAGIC};
 
 use super::activity::{Activity, IdleList, InProgress, Phase};
+use super::binary::{self, BinaryHandler, Transport};
 use super::tls::Tls;
 use super::{ANSWER_GRACE, KEEP_ALIVE};
 
@@ -45,6 +47,8 @@ pub(crate) struct Peer(pub SocketAddr);
 pub(crate) struct ConnectionPlan {
     pub(crate) name: &'static str,
     pub(crate) router: Router,
+    /// None where only HTTP is spoken.
+    pub(crate) binary: Option<Arc<dyn BinaryHandler>>,
     /// None where the door speaks plain HTTP.
     pub(crate) tls: Option<Tls>,
     pub(crate) clock: Clock,
@@ -64,21 +68,55 @@ pub(crate) async fn serve(
     let activity = Activity::new(idle);
     let head_by = plan.clock.deadline(plan.header_timeout);
     let Some(tls) = plan.tls.clone() else {
+        let mut first = [0];
+        if plan.binary.is_some()
+            && greet(stream.peek(&mut first), &plan, &activity)
+                .await
+                .is_none()
+        {
+            return;
+        }
+        if first == [MAGIC] {
+            let transport = Transport::Network(Box::new(stream));
+            return binary::serve(transport, peer.ip(), &plan, activity, head_by).await;
+        }
         return speak(stream, peer, plan, activity, head_by).await;
     };
-    let greeted = tokio::select! {
-        biased;
-        () = plan.draining.cancelled() => return,
-        () = activity.evicted() => return,
-        greeted = tls.accept(stream) => greeted,
-        () = tokio::time::sleep(plan.header_timeout) => return,
+    let Some(greeted) = greet(tls.accept(stream), &plan, &activity).await else {
+        return;
     };
     match greeted {
+        Ok(stream) if stream.get_ref().1.alpn_protocol() == Some(ALPN) => {
+            let transport = Transport::Network(Box::new(stream));
+            binary::serve(transport, peer.ip(), &plan, activity, head_by).await;
+        }
         Ok(stream) => speak(stream, peer, plan, activity, head_by).await,
         Err(error) => {
             tracing::debug!(door = plan.name, %peer, %error, "no TLS with a client");
             metrics::counter!("ultrakv_tls_failed_total", "door" => plan.name).increment(1);
         }
+    }
+}
+
+/// Serves a connection of the Unix socket to its end.
+pub(super) async fn serve_local(stream: UnixStream, plan: ConnectionPlan, idle: IdleList) {
+    let (transport, address) = (Transport::Local(stream), Ipv4Addr::LOCALHOST.into());
+    let head_by = plan.clock.deadline(plan.header_timeout);
+    binary::serve(transport, address, &plan, Activity::new(idle), head_by).await;
+}
+
+/// Waits for the beginning of a connection; none if it is to be closed first.
+async fn greet<T>(
+    greeting: impl Future<Output = T>,
+    plan: &ConnectionPlan,
+    activity: &Activity,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        () = plan.draining.cancelled() => None,
+        () = activity.evicted() => None,
+        greeted = greeting => Some(greeted),
+        () = tokio::time::sleep(plan.header_timeout) => None,
     }
 }
 
@@ -135,7 +173,7 @@ async fn speak(
 }
 
 /// Why a connection is ended by us.
-enum Ending {
+pub(super) enum Ending {
     /// Nothing is lost by closing it now.
     Drop,
     /// It was idle for too long; what is still in its buffers may leave.
@@ -145,10 +183,11 @@ enum Ending {
 }
 
 /// Waits until the connection has used up its time.
-async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadline) -> Ending {
+pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadline) -> Ending {
     loop {
         let (left, ending) = match activity.phase() {
             Phase::New => (clock.remaining(head_by), Ending::Drop),
+            Phase::Idle if activity.is_kept() => (Duration::MAX, Ending::Close),
             Phase::Idle => (KEEP_ALIVE, Ending::Close),
             Phase::Busy(deadline) => (clock.remaining(deadline) + ANSWER_GRACE, Ending::Drop),
         };

@@ -154,7 +154,11 @@ fn server_config(settings: &TlsSettings) -> Result<ServerConfig, TlsError> {
     let mut config = builder
         .with_single_cert(chain, key)
         .map_err(|error| refused(error.to_string()))?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    config.alpn_protocols = vec![
+        b"h2".to_vec(),
+        b"http/1.1".to_vec(),
+        ultrakv_wire::client::ALPN.to_vec(),
+    ];
     // Early data can be replayed.
     config.max_early_data_size = 0;
     Ok(config)

@@ -1,29 +1,26 @@
 //! Many blocks in one request, each with its own fate: partial success is normal.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::collections::BTreeSet;
 
-use axum::body::{Body as AnswerBody, Bytes, HttpBody};
-use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::body::Body as AnswerBody;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
-use hyper::body::{Frame, SizeHint};
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{Domain, LeasedBlock};
-use ultrakv_gateway_core::extract::{Body, Json, Params};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::extract::{Json, Params, Streamed};
+use ultrakv_gateway_core::limits::{AnswerBy, discard};
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::frame::{FRAMES, Offered, decode, found_head, missing};
-use super::offer::{AckWish, Offer, PinWish, PutAnswer, PutOutcome};
-use super::{BATCH_BLOCKS_MAX, KeysBody, addresses, check_batch, is_intact, name};
+use super::frame::{self, FRAMES, FrameError, Head, OFFERED_HEAD_BYTES, found_head, missing};
+use super::offer::{AckWish, Offer, PinWish, PutAnswer, PutOutcome, length_max, too_large};
+use super::pieces::{Pieces, checked};
+use super::{BATCH_BLOCKS_MAX, KeysBody, addresses, check_batch, name};
 use crate::KvState;
 use crate::name::Scope;
+
+/// Bodies up to this length have all their frames checked before a block is stored. Longer ones are streamed.
+const CHECKED_FIRST_BYTES_MAX: u64 = 4 << 20;
 
 /// How the blocks of a batch are to be kept.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
@@ -82,12 +79,25 @@ pub(super) async fn get_blocks(
     check_batch(&body.keys)?;
     check_distinct(&body.keys)?;
     let addresses = addresses(&domain, &body.keys);
-    let found = state.cluster.get(&domain, &addresses, deadline).await?;
+    let found = state
+        .cluster
+        .lend(&domain, &addresses, true, deadline)
+        .await?;
     let mut pieces = Pieces::default();
     for (address, block) in addresses.iter().zip(found) {
-        pieces.push(block.filter(|block| is_intact(&address.key, block)));
-        // Hashing a batch of large blocks takes seconds, which others, and this request's own deadline, must not wait for.
-        tokio::task::yield_now().await;
+        let Some((block, checksum)) = checked(&address.key, block).await else {
+            pieces.push(missing());
+            continue;
+        };
+        pieces.push(found_head(
+            block.header.tokens,
+            block.header.payload_bytes,
+            checksum,
+        ));
+        block
+            .extents
+            .into_iter()
+            .for_each(|extent| pieces.push(extent));
     }
     let mut response = Response::new(AnswerBody::new(pieces));
     response
@@ -115,7 +125,8 @@ fn check_distinct(keys: &[String]) -> Result<(), Problem> {
 /// Each frame is `flags u16 · name u16 · parent u16 · 0 u16 · tokens u32 · depth u32 · length u64 · checksum u64 · name · parent ·
 /// payload`, numbers little-endian; flag 1 says that the checksum (XXH3-64 of the payload) counts, flag 2 that there is a parent.
 /// `depth` is how many blocks come before this one in its chain, 0 where that is not known.
-/// Blocks are stored in order, so a parent may come in the same body.
+/// Blocks are stored in order, so a parent may come in the same body. A body above 4 MiB is stored as it arrives: the blocks
+/// before a malformed frame stay.
 #[utoipa::path(
     post,
     path = "/v1/kv/put",
@@ -135,56 +146,62 @@ pub(super) async fn put_blocks(
     Scope(domain): Scope,
     AnswerBy(deadline): AnswerBy,
     Params(params): Params<PutBatchParams>,
-    headers: HeaderMap,
-    body: Body,
+    request: Request,
 ) -> Result<axum::Json<PutBlocksAnswer>, Problem> {
-    let content_type = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
-    if content_type != Some(FRAMES.as_bytes()) {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    if content_type.map(HeaderValue::as_bytes) != Some(FRAMES.as_bytes()) {
+        discard(request.into_body());
         let told = "this route reads a body of frames";
         return Err(
             Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_frames", told)
                 .hint(format!("send the header content-type: {FRAMES}")),
         );
     }
-    let frames = decode(body.bytes.clone(), BATCH_BLOCKS_MAX).map_err(|error| {
-        Problem::bad_request("frames_invalid", error.to_string())
-            .hint("see /docs for the framing of this route")
-    })?;
-    let mut results = Vec::with_capacity(frames.len());
-    for offered in frames {
-        let outcome = put_one(&state, &domain, offered, params, deadline).await;
-        results.push(PutResult::from(outcome));
+    let mut body = Streamed::open(request, CHECKED_FIRST_BYTES_MAX).await?;
+    if let Some(whole) = body.whole() {
+        frame::check(whole, BATCH_BLOCKS_MAX).map_err(invalid)?;
+    }
+    let mut results = Vec::new();
+    while body.left_bytes() > 0 {
+        let left_bytes = body.left_bytes();
+        let head_bytes = OFFERED_HEAD_BYTES.min(usize::try_from(left_bytes).unwrap_or(usize::MAX));
+        let head = body.read(head_bytes).await?;
+        let head =
+            Head::parse(&head, left_bytes, results.len(), BATCH_BLOCKS_MAX).map_err(invalid)?;
+        if head.length > length_max(&state).max(state.settings.limits.body_bytes_max) {
+            // Not worth reading to its end for the sake of the frames behind it.
+            return Err(too_large("body_too_large", head.length, length_max(&state)));
+        }
+        let name = body.read(head.name_bytes).await?;
+        let parent = body.read(head.parent_bytes.unwrap_or(0)).await?;
+        let offer = Offer {
+            name: &name,
+            parent: head.parent_bytes.map(|_| parent.as_slice()),
+            depth: head.depth,
+            tokens: head.tokens,
+            checksum: head.checksum,
+            length: head.length,
+            pin: params.pin.unwrap_or_default(),
+            ttl_ms: params.ttl_ms,
+            ack: params.ack.unwrap_or_default(),
+        };
+        let outcome = async {
+            name::check(offer.name, "name")?;
+            offer
+                .parent
+                .map_or(Ok(()), |parent| name::check(parent, "parent"))?;
+            offer.store(&state, &domain, &mut body, deadline).await
+        };
+        results.push(PutResult::from(outcome.await.map(PutAnswer::from)));
+        body.skip_to(left_bytes - head.frame_bytes).await?;
     }
     let stored = results.iter().filter(|result| result.stored).count();
     Ok(axum::Json(PutBlocksAnswer { stored, results }))
 }
 
-async fn put_one(
-    state: &KvState,
-    domain: &Domain,
-    offered: Offered,
-    params: PutBatchParams,
-    deadline: Deadline,
-) -> Result<PutAnswer, Problem> {
-    name::check(&offered.name, "name")?;
-    if let Some(parent) = &offered.parent {
-        name::check(parent, "parent")?;
-    }
-    let offer = Offer {
-        name: &offered.name,
-        parent: offered.parent.as_deref(),
-        depth: offered.depth,
-        tokens: offered.tokens,
-        checksum: offered.checksum,
-        payload: offered.payload,
-        pin: params.pin.unwrap_or_default(),
-        ttl_ms: params.ttl_ms,
-    };
-    let put = offer.seal(domain)?;
-    let ack = params.ack.unwrap_or_default().into();
-    Ok(PutAnswer::from(
-        state.cluster.put_with(domain, put, ack, deadline).await?,
-    ))
+fn invalid(error: FrameError) -> Problem {
+    Problem::bad_request("frames_invalid", error.to_string())
+        .hint("see /docs for the framing of this route")
 }
 
 impl From<Result<PutAnswer, Problem>> for PutResult {
@@ -203,56 +220,5 @@ impl From<Result<PutAnswer, Problem>> for PutResult {
                 detail: Some(problem.detail().to_owned()),
             },
         }
-    }
-}
-
-/// An answer in pieces that lie where they are: nothing is copied into one buffer, and the length is known in advance.
-#[derive(Default)]
-struct Pieces {
-    pieces: VecDeque<Bytes>,
-    left_bytes: u64,
-}
-
-impl Pieces {
-    fn push(&mut self, block: Option<LeasedBlock>) {
-        let Some(block) = block else {
-            self.push_bytes(missing());
-            return;
-        };
-        let length = u64::try_from(block.payload.len()).unwrap_or(u64::MAX);
-        let checksum = xxh3_64(&block.payload);
-        self.push_bytes(found_head(block.header.tokens, length, checksum));
-        self.push_bytes(block.payload);
-    }
-
-    fn push_bytes(&mut self, piece: Bytes) {
-        let bytes = u64::try_from(piece.len()).unwrap_or(u64::MAX);
-        self.left_bytes = self.left_bytes.saturating_add(bytes);
-        self.pieces.push_back(piece);
-    }
-}
-
-impl HttpBody for Pieces {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some(piece) = self.pieces.pop_front() else {
-            return Poll::Ready(None);
-        };
-        let bytes = u64::try_from(piece.len()).unwrap_or(u64::MAX);
-        self.left_bytes = self.left_bytes.saturating_sub(bytes);
-        Poll::Ready(Some(Ok(Frame::data(piece))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.pieces.is_empty()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left_bytes)
     }
 }

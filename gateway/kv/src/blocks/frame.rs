@@ -26,16 +26,20 @@ pub(crate) const OFFERED_HEAD_BYTES: usize = 32;
 const FLAG_CHECKSUM: u16 = 1;
 const FLAG_PARENT: u16 = 2;
 
-/// A block that a client offers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Offered {
-    pub(crate) name: Bytes,
-    pub(crate) parent: Option<Bytes>,
+/// The fixed part of an offered frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Head {
+    pub(crate) name_bytes: usize,
+    /// None without a parent.
+    pub(crate) parent_bytes: Option<usize>,
     pub(crate) tokens: u32,
     /// Blocks before it in its chain.
     pub(crate) depth: u32,
     pub(crate) checksum: Option<u64>,
-    pub(crate) payload: Bytes,
+    /// Bytes of the payload.
+    pub(crate) length: u64,
+    /// Bytes of the whole frame.
+    pub(crate) frame_bytes: u64,
 }
 
 /// Why a body is not frames.
@@ -61,52 +65,59 @@ pub(crate) enum FrameError {
     },
 }
 
-/// The frames of a body.
-pub(crate) fn decode(mut body: Bytes, frames_max: usize) -> Result<Vec<Offered>, FrameError> {
-    let mut frames = Vec::new();
+/// Checks that a whole body is frames.
+pub(crate) fn check(mut body: &[u8], frames_max: usize) -> Result<(), FrameError> {
+    let mut frame = 0;
     while !body.is_empty() {
-        let frame = frames.len();
+        let left_bytes = u64::try_from(body.len()).unwrap_or(u64::MAX);
+        let head = Head::parse(body, left_bytes, frame, frames_max)?;
+        body.advance(usize::try_from(head.frame_bytes).unwrap_or(body.len()));
+        frame += 1;
+    }
+    Ok(())
+}
+
+impl Head {
+    /// The head that `bytes` begin with, of frame number `frame`, which has at most `left_bytes`.
+    pub(crate) fn parse(
+        mut bytes: &[u8],
+        left_bytes: u64,
+        frame: usize,
+        frames_max: usize,
+    ) -> Result<Self, FrameError> {
         if frame == frames_max {
             return Err(FrameError::TooMany { frames_max });
         }
-        frames.push(decode_one(&mut body, frame)?);
+        if bytes.len() < OFFERED_HEAD_BYTES {
+            return Err(FrameError::Cut { frame });
+        }
+        let flags = bytes.get_u16_le();
+        let name_bytes = usize::from(bytes.get_u16_le());
+        let parent_bytes = usize::from(bytes.get_u16_le());
+        let zero = bytes.get_u16_le();
+        let tokens = bytes.get_u32_le();
+        let depth = bytes.get_u32_le();
+        let length = bytes.get_u64_le();
+        let checksum = bytes.get_u64_le();
+        let has = |flag: u16| flags & flag != 0;
+        let unknown = flags & !(FLAG_CHECKSUM | FLAG_PARENT) != 0;
+        let contradicts = !has(FLAG_PARENT) && parent_bytes != 0;
+        if unknown || contradicts || zero != 0 {
+            return Err(FrameError::Reserved { frame });
+        }
+        let before = u64::try_from(OFFERED_HEAD_BYTES + name_bytes + parent_bytes).ok();
+        let frame_bytes = before.and_then(|before| before.checked_add(length));
+        let frame_bytes = frame_bytes.filter(|bytes| *bytes <= left_bytes);
+        Ok(Self {
+            name_bytes,
+            parent_bytes: has(FLAG_PARENT).then_some(parent_bytes),
+            tokens,
+            depth,
+            checksum: has(FLAG_CHECKSUM).then_some(checksum),
+            length,
+            frame_bytes: frame_bytes.ok_or(FrameError::Cut { frame })?,
+        })
     }
-    Ok(frames)
-}
-
-fn decode_one(body: &mut Bytes, frame: usize) -> Result<Offered, FrameError> {
-    if body.len() < OFFERED_HEAD_BYTES {
-        return Err(FrameError::Cut { frame });
-    }
-    let flags = body.get_u16_le();
-    let name_bytes = body.get_u16_le();
-    let parent_bytes = body.get_u16_le();
-    let zero = body.get_u16_le();
-    let tokens = body.get_u32_le();
-    let depth = body.get_u32_le();
-    let length = body.get_u64_le();
-    let checksum = body.get_u64_le();
-    let has = |flag: u16| flags & flag != 0;
-    let unknown = flags & !(FLAG_CHECKSUM | FLAG_PARENT) != 0;
-    let contradicts = !has(FLAG_PARENT) && parent_bytes != 0;
-    if unknown || contradicts || zero != 0 {
-        return Err(FrameError::Reserved { frame });
-    }
-    let mut take = |length: u64| match usize::try_from(length) {
-        Ok(length) if length <= body.len() => Ok(body.split_to(length)),
-        _ => Err(FrameError::Cut { frame }),
-    };
-    let name = take(u64::from(name_bytes))?;
-    let parent = take(u64::from(parent_bytes))?;
-    let payload = take(length)?;
-    Ok(Offered {
-        name,
-        parent: has(FLAG_PARENT).then_some(parent),
-        tokens,
-        depth,
-        checksum: has(FLAG_CHECKSUM).then_some(checksum),
-        payload,
-    })
 }
 
 /// The head of a block that is here.
@@ -129,6 +140,35 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    struct Offered {
+        name: Bytes,
+        parent: Option<Bytes>,
+        tokens: u32,
+        depth: u32,
+        checksum: Option<u64>,
+        payload: Bytes,
+    }
+
+    /// Reads a body as the route does: checked as a whole, then head by head.
+    fn decode(mut body: Bytes, frames_max: usize) -> Result<Vec<Offered>, FrameError> {
+        check(&body, frames_max)?;
+        let mut frames = Vec::new();
+        while !body.is_empty() {
+            let head = Head::parse(&body, u64::MAX, frames.len(), frames_max)?;
+            body.advance(OFFERED_HEAD_BYTES);
+            frames.push(Offered {
+                name: body.split_to(head.name_bytes),
+                parent: head.parent_bytes.map(|bytes| body.split_to(bytes)),
+                tokens: head.tokens,
+                depth: head.depth,
+                checksum: head.checksum,
+                payload: body.split_to(usize::try_from(head.length).expect("checked")),
+            });
+        }
+        Ok(frames)
+    }
 
     /// What a client does.
     fn encode(offered: &Offered) -> Vec<u8> {

@@ -65,7 +65,7 @@ pub(super) async fn hints(
 }
 
 /// A time for the next use, as policies may weigh it.
-pub(super) fn next_use(ms: Option<u32>) -> Result<Option<u64>, Problem> {
+pub(crate) fn next_use(ms: Option<u32>) -> Result<Option<u64>, Problem> {
     match ms {
         Some(ms) if ms == 0 || ms > NEXT_USE_MS_MAX => {
             let told = format!("a next use lies 1 to {NEXT_USE_MS_MAX} ms ahead");

@@ -10,12 +10,13 @@ mod frame;
 mod hint;
 mod lease;
 mod offer;
+mod pieces;
 mod range;
 mod single;
 
 use serde::Deserialize;
-use ultrakv_actors::{Domain, LeasedBlock};
-use ultrakv_cache::{BlockAddress, BlockKey};
+use ultrakv_actors::Domain;
+use ultrakv_cache::BlockAddress;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -24,7 +25,10 @@ use utoipa_axum::routes;
 use crate::KvState;
 use crate::name;
 
+pub(crate) use self::hint::next_use;
 pub(crate) use self::lease::HeldLeases;
+pub(crate) use self::offer::check_block;
+pub(crate) use self::pieces::verify;
 
 /// The most blocks one request may name: eight times the 128 pages of SGLang's batches.
 pub(crate) const BATCH_BLOCKS_MAX: usize = 1_024;
@@ -75,16 +79,4 @@ fn addresses(domain: &Domain, keys: &[String]) -> Vec<BlockAddress> {
     keys.iter()
         .map(|key| name::address(domain, key.as_bytes()))
         .collect()
-}
-/// Whether a block is what was stored under its key. Doubt about a block is a miss.
-fn is_intact(key: &BlockKey, block: &LeasedBlock) -> bool {
-    let intact = block.header.verify(key, &block.payload);
-    if !intact {
-        metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
-        tracing::error!(
-            ?key,
-            "a block's checksum does not hold; it is treated as missing"
-        );
-    }
-    intact
 }

@@ -1,17 +1,22 @@
-//! A block as a client offers it, whichever route it comes by: checked, tied to its key, and what became of it.
-//!
-//! Knows nothing of HTTP beyond the problems it refuses with.
+//! A block as an HTTP client offers it: its checks, its upload, and what became of it.
+
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::body::Bytes;
+use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
+use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BlockPut, Domain, Stored};
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin};
 use ultrakv_cluster::block::Ack;
+use ultrakv_gateway_core::extract::Streamed;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::name;
+use crate::upload::{Source, Upload};
+use crate::{KvState, name};
 
 /// The most tokens a block may say it covers.
 const TOKENS_MAX: u32 = 1 << 20;
@@ -23,49 +28,93 @@ pub(super) struct Offer<'a> {
     pub(super) depth: u32,
     pub(super) tokens: u32,
     pub(super) checksum: Option<u64>,
-    pub(super) payload: Bytes,
+    pub(super) length: u64,
     pub(super) pin: PinWish,
     pub(super) ttl_ms: Option<u64>,
+    pub(super) ack: AckWish,
 }
 
 impl Offer<'_> {
-    /// Checks what was offered and ties it to its key.
-    pub(super) fn seal(self, domain: &Domain) -> Result<BlockPut, Problem> {
-        if self.payload.is_empty() {
-            return Err(
-                Problem::bad_request("block_empty", "a block has at least one byte")
-                    .hint("send the block's bytes as the body"),
-            );
-        }
-        if self.tokens > TOKENS_MAX {
-            let told = format!("a block covers at most {TOKENS_MAX} tokens");
-            return Err(Problem::bad_request("tokens_invalid", told)
-                .hint("send the number of tokens of this one block")
-                .param("tokens"));
-        }
-        if self
-            .checksum
-            .is_some_and(|checksum| checksum != xxh3_64(&self.payload))
-        {
-            return Err(checksum_mismatch());
-        }
-        let address = name::address(domain, self.name);
-        let header = BlockHeader::seal(
-            BlockLayout::OPAQUE,
-            self.tokens,
-            &address.key,
-            &self.payload,
-        );
-        Ok(BlockPut {
-            address,
+    /// Checks the offer, and stores the next bytes of `body` as its block.
+    pub(super) async fn store(
+        self,
+        state: &KvState,
+        domain: &Domain,
+        body: &mut Streamed,
+        deadline: Deadline,
+    ) -> Result<Stored, Problem> {
+        check_block(self.length, self.tokens, length_max(state))?;
+        let put = BlockPut {
+            address: name::address(domain, self.name),
             parent: self.parent.map(|parent| name::key(domain, parent)),
             depth: self.depth,
-            header,
-            payload: self.payload,
+            header: BlockHeader::unsealed(BlockLayout::OPAQUE, self.tokens, self.length),
+            payload: Bytes::new(),
             pin: self.pin.into(),
             ttl_ms: self.ttl_ms,
+        };
+        // A request that sends nothing reserves nothing.
+        poll_fn(|context| body.poll_next(context, 0)).await?;
+        let mut upload = Upload::begin(state, domain, put, self.ack.into(), deadline).await?;
+        // The request's deadline bounds a stall.
+        upload
+            .receive(body, self.checksum.is_some(), Duration::MAX)
+            .await?;
+        if let Some(checksum) = self.checksum {
+            upload.check(checksum)?;
+        }
+        Ok(upload.commit().await?)
+    }
+}
+
+impl Source for Streamed {
+    fn poll_read(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<usize, Problem>> {
+        self.poll_next(context, buffer.len()).map_ok(|bytes| {
+            buffer.split_at_mut(bytes.len()).0.copy_from_slice(&bytes);
+            bytes.len()
         })
     }
+}
+
+/// The longest block over HTTP. A small cache also takes blocks above a quarter of its budget there, if they fit one shard and
+/// an ordinary body: clients of these routes rely on it.
+pub(super) fn length_max(state: &KvState) -> u64 {
+    let cache = state.cluster.cache();
+    let fits_a_shard = cache
+        .shard_bytes_min()
+        .min(state.settings.limits.body_bytes_max);
+    cache.block_bytes_max().max(fits_a_shard)
+}
+
+/// Refuses a block that is empty, longer than `length_max`, or said to cover too many tokens.
+pub(crate) fn check_block(length: u64, tokens: u32, length_max: u64) -> Result<(), Problem> {
+    if length == 0 {
+        return Err(
+            Problem::bad_request("block_empty", "a block has at least one byte")
+                .hint("send the block's bytes as the body"),
+        );
+    }
+    if length > length_max {
+        return Err(too_large("block_too_large", length, length_max));
+    }
+    if tokens > TOKENS_MAX {
+        let told = format!("a block covers at most {TOKENS_MAX} tokens");
+        return Err(Problem::bad_request("tokens_invalid", told)
+            .hint("send the number of tokens of this one block")
+            .param("tokens"));
+    }
+    Ok(())
+}
+
+/// 413 for a block above the limit.
+pub(super) fn too_large(code: &'static str, length: u64, length_max: u64) -> Problem {
+    let detail = format!("the block has {length} bytes, and the limit is {length_max}");
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, code, detail)
+        .hint("a block has at most 256 MiB and a quarter of cache.bytes_max: store smaller blocks, or raise the budget")
 }
 
 /// How firmly a client may pin. Hard pins are an operator's.
@@ -145,13 +194,4 @@ impl From<Stored> for PutAnswer {
             copies,
         }
     }
-}
-
-fn checksum_mismatch() -> Problem {
-    Problem::bad_request(
-        "checksum_mismatch",
-        "the bytes that arrived do not have the sent checksum",
-    )
-    .hint("send the block again; if it persists, compare the client's XXH3-64 with ours")
-    .documented_as("E004")
 }

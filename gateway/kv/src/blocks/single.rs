@@ -1,19 +1,19 @@
 //! One block at a time, as an octet stream: read whole or in part, stored, dropped.
 
-use axum::extract::State;
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::LeasedBlock;
-use ultrakv_gateway_core::extract::{Body, Params};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_actors::BlockLease;
+use ultrakv_gateway_core::extract::{Params, Streamed};
+use ultrakv_gateway_core::limits::{AnswerBy, discard};
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::hint::next_use;
-use super::is_intact;
-use super::offer::{AckWish, Offer, PinWish, PutAnswer, PutOutcome};
+use super::offer::{AckWish, Offer, PinWish, PutAnswer, PutOutcome, length_max, too_large};
+use super::pieces::{Pieces, checked};
 use super::range::{self, Wanted};
 use crate::KvState;
 use crate::name::{self, Target};
@@ -85,33 +85,33 @@ pub(super) async fn get_block(
     let Target {
         domain, address, ..
     } = target;
-    let mut found = state.cluster.get(&domain, &[address], deadline).await?;
-    let block = found
-        .pop()
-        .flatten()
-        .filter(|block| is_intact(&address.key, block));
-    let block = block.ok_or_else(block_missing)?;
+    let mut found = state
+        .cluster
+        .lend(&domain, &[address], true, deadline)
+        .await?;
+    let block = checked(&address.key, found.pop().flatten()).await;
+    let (block, checksum) = block.ok_or_else(block_missing)?;
     let range = headers
         .get(header::RANGE)
         .and_then(|value| value.to_str().ok());
-    answer_block(&block, range)
+    answer_block(&block, checksum, range)
 }
 
-fn answer_block(block: &LeasedBlock, range: Option<&str>) -> Result<Response, Problem> {
-    let length = block.payload.len();
-    let (status, payload, content_range) = match range::wanted(range, length) {
-        Wanted::Whole => (StatusCode::OK, block.payload.clone(), None),
+fn answer_block(
+    block: &BlockLease,
+    checksum: u64,
+    range: Option<&str>,
+) -> Result<Response, Problem> {
+    let length = usize::try_from(block.header.payload_bytes).unwrap_or(usize::MAX);
+    let (status, part, content_range) = match range::wanted(range, length) {
+        Wanted::Whole => (StatusCode::OK, 0..length, None),
         Wanted::Part(part) => {
             let told = format!(
                 "bytes {}-{}/{length}",
                 part.start,
                 part.end.saturating_sub(1)
             );
-            (
-                StatusCode::PARTIAL_CONTENT,
-                block.payload.slice(part),
-                Some(told),
-            )
+            (StatusCode::PARTIAL_CONTENT, part, Some(told))
         }
         Wanted::Unsatisfiable => {
             let told = format!("the block has {length} bytes");
@@ -128,8 +128,17 @@ fn answer_block(block: &LeasedBlock, range: Option<&str>) -> Result<Response, Pr
             ));
         }
     };
-    let checksum = format!("{:016x}", xxh3_64(&block.payload));
-    let mut response = (status, payload).into_response();
+    let (mut pieces, mut position) = (Pieces::default(), 0);
+    for extent in &block.extents {
+        let within = |at: usize| at.saturating_sub(position).min(extent.len());
+        let piece = extent.slice(within(part.start)..within(part.end));
+        if !piece.is_empty() {
+            pieces.push(piece);
+        }
+        position += extent.len();
+    }
+    let checksum = format!("{checksum:016x}");
+    let mut response = (status, Body::new(pieces)).into_response();
     let headers = response.headers_mut();
     headers.insert(
         header::CONTENT_TYPE,
@@ -188,10 +197,17 @@ pub(super) async fn put_block(
     target: Target,
     AnswerBy(deadline): AnswerBy,
     Params(params): Params<PutParams>,
-    headers: HeaderMap,
-    body: Body,
+    request: Request,
 ) -> Result<Response, Problem> {
-    let checksum = headers.get(CHECKSUM).map(parse_checksum).transpose()?;
+    let (length, length_max) = (request.body().size_hint().lower(), length_max(&state));
+    if length > length_max.max(state.settings.limits.body_bytes_max) {
+        discard(request.into_body());
+        let problem = too_large("body_too_large", length, length_max);
+        return Err(problem.header(header::CONNECTION, HeaderValue::from_static("close")));
+    }
+    let checksum = request.headers().get(CHECKSUM).map(parse_checksum);
+    let mut body = Streamed::open(request, 0).await?;
+    let checksum = checksum.transpose()?;
     if let Some(parent) = &params.parent {
         name::check(parent.as_bytes(), "parent")?;
     }
@@ -201,23 +217,22 @@ pub(super) async fn put_block(
         depth: params.depth.unwrap_or(0),
         tokens: params.tokens.unwrap_or(state.settings.cache.block_tokens),
         checksum,
-        payload: body.bytes.clone(),
+        length: body.left_bytes(),
         pin: params.pin.unwrap_or_default(),
         ttl_ms: params.ttl_ms,
+        ack: params.ack.unwrap_or_default(),
     };
     let next_use_ms = next_use(params.next_use_ms)?;
-    let put = offer.seal(&target.domain)?;
-    let address = put.address;
-    let ack = params.ack.unwrap_or_default().into();
-    let stored = state
-        .cluster
-        .put_with(&target.domain, put, ack, deadline)
+    let stored = offer
+        .store(&state, &target.domain, &mut body, deadline)
         .await?;
     let answer = PutAnswer::from(stored);
     if let Some(ms) = next_use_ms.filter(|_| answer.stored) {
         let (cluster, domain) = (&state.cluster, &target.domain);
         // The block is stored, and a hint that is not heard changes nothing of that.
-        let _heard = cluster.expect(domain, &[address], ms, deadline).await;
+        let _heard = cluster
+            .expect(domain, &[target.address], ms, deadline)
+            .await;
     }
     let status = match answer.outcome {
         PutOutcome::Stored => StatusCode::CREATED,

@@ -1,0 +1,170 @@
+//! The block path for clients that go straight to the holders: where blocks are, reads from leased pages, writes into reserved
+//! pages. Blocks that are elsewhere, or that need a codec, take the same relayed path as all others.
+
+use serde::Serialize;
+use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::{
+    Admission, BlockLease, BlockPut, Domain, Encoding, LeasedBlock, PutError, RequestError,
+};
+use ultrakv_cache::{BlockAddress, Codec};
+
+use super::router::Order;
+use crate::{ClusterHandle, NodeId};
+
+/// Where a block is, or where it belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Location {
+    /// A holder if it is cached, else the node that should store it.
+    pub node: NodeId,
+    /// Whether it is cached.
+    pub is_cached: bool,
+}
+
+/// How clients reach a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Endpoint {
+    /// The member.
+    pub id: NodeId,
+    /// `host:port` of its HTTP listener; empty if it advertises none.
+    pub address: String,
+}
+
+impl ClusterHandle {
+    /// How clients reach a member.
+    #[must_use]
+    pub fn endpoint(&self, id: NodeId) -> Endpoint {
+        let view = self.inner.directed.consensus.view();
+        let member = view.members().get(id);
+        let address = member.map(|member| member.addresses.door.clone());
+        Endpoint {
+            id,
+            address: address.unwrap_or_default(),
+        }
+    }
+
+    /// This node, then the other members that are alive.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let (view, me) = (self.inner.directed.consensus.view(), self.node_id());
+        let members = view.members().iter();
+        let others = members.filter(|(id, member)| *id != me && member.state.is_alive());
+        let ids = std::iter::once(me).chain(others.map(|(id, _)| id));
+        ids.map(|id| self.endpoint(id)).collect()
+    }
+
+    /// Where each of these blocks is, from this node's cache and directory. It costs no hop and counts as no use.
+    ///
+    /// # Errors
+    /// When this node's cache gave no answer.
+    pub async fn locate(
+        &self,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<Location>, RequestError> {
+        let (router, me) = (&self.inner.blocks.inner, self.node_id());
+        let is_here = router.parts.cache.contains(addresses, deadline).await?;
+        let is_alone = self.inner.directed.lanes.is_none();
+        let locate = |(address, is_cached): (&BlockAddress, bool)| {
+            if is_cached || is_alone {
+                return Location {
+                    node: me,
+                    is_cached,
+                };
+            }
+            let holders = router
+                .others(address)
+                .into_iter()
+                .map(|holder| holder.life.node);
+            let holder = holders
+                .filter(|node| router.is_there(*node))
+                .min_by_key(|node| router.parts.layout.standing(*node));
+            let target = || router.writer.targets(address.slot()).first().copied();
+            Location {
+                node: holder.or_else(target).unwrap_or(me),
+                is_cached: holder.is_some(),
+            }
+        };
+        Ok(addresses.iter().zip(is_here).map(locate).collect())
+    }
+
+    /// As [`ClusterHandle::get`], without copying raw blocks that are here. Unless `is_use`, this node's policy does not hear of it.
+    ///
+    /// # Errors
+    /// When no answer came; the caller treats all as missing.
+    pub async fn lend(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        is_use: bool,
+        deadline: Deadline,
+    ) -> Result<Vec<Option<BlockLease>>, RequestError> {
+        let router = &self.inner.blocks.inner;
+        let cache = &router.parts.cache;
+        let mut leases = cache.lend(domain, addresses, is_use, deadline).await?;
+        let wants = router.wants(addresses, &leases);
+        router.tell_demand(domain, addresses, (&leases, &wants), Order::Loose);
+        let needs_coder = |lease: &mut BlockLease| {
+            lease.header.codec != Codec::Raw || !domain.encoding().takes(&lease.header)
+        };
+        let others = leases.iter_mut().map(|lease| lease.take_if(needs_coder));
+        let others = others.map(|lease| lease.map(LeasedBlock::from)).collect();
+        let others = router.fill(domain, addresses, (Order::Loose, deadline), (others, wants));
+        let others = self
+            .inner
+            .coder
+            .decode(domain, addresses, others.await, deadline);
+        for (lease, other) in leases.iter_mut().zip(others.await) {
+            if let Some(block) = other {
+                *lease = Some(block.into());
+            }
+        }
+        Ok(leases)
+    }
+
+    /// Counts one use of those of these blocks that are here. For readers that lend a long chain part by part, which would
+    /// otherwise count as many requests.
+    ///
+    /// # Errors
+    /// When this node's cache gave no answer.
+    pub async fn touch(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<(), RequestError> {
+        let cache = &self.inner.directed.cache;
+        let leases = cache.lend(domain, addresses, true, deadline).await?;
+        if leases.iter().any(Option::is_none) {
+            // The rest is relayed, so it can be read ahead. A busy prefetcher only costs time.
+            let _busy = cache.prefetch().listed(domain, addresses);
+        }
+        Ok(())
+    }
+
+    /// Reserves pages for a block that is stored here only and as it comes. For any other it returns none: collect the
+    /// payload and call [`ClusterHandle::put`].
+    ///
+    /// # Errors
+    /// As [`ClusterHandle::put`].
+    pub async fn reserve(
+        &self,
+        domain: &Domain,
+        put: &BlockPut,
+        deadline: Deadline,
+    ) -> Result<Option<Admission>, PutError> {
+        let router = &self.inner.blocks.inner;
+        if !matches!(domain.encoding(), Encoding::Raw | Encoding::Late(_))
+            || router.writer.targets(put.address.slot()) != [self.node_id()]
+        {
+            return Ok(None);
+        }
+        let reserved = router.parts.cache.reserve(domain, put, deadline).await;
+        reserved.map(Some)
+    }
+
+    /// This node's cache, for its limits.
+    #[must_use]
+    pub fn cache(&self) -> &ultrakv_actors::CacheHandle {
+        &self.inner.directed.cache
+    }
+}

@@ -1,0 +1,105 @@
+//! Authentication, authorization, rates and quotas for protocols other than HTTP, with the rules and counters of the main
+//! HTTP listener.
+
+use std::net::IpAddr;
+
+use axum::http::{HeaderMap, StatusCode};
+use tokio::sync::OwnedSemaphorePermit;
+use ultrakv_actors::clock::Clock;
+
+use crate::audit::Record;
+use crate::auth::{Access, Caller, Door, Verb};
+use crate::limits::Limits;
+use crate::limits::quota::Tab;
+use crate::limits::rate::RateGate;
+use crate::problem::Problem;
+
+/// What a client presents, once for its connection.
+#[derive(Clone)]
+pub struct Credential {
+    /// Its token.
+    pub token: Option<String>,
+    /// The service that it names, where the token leaves a choice.
+    pub service: Option<String>,
+    /// Where it connects from.
+    pub address: IpAddr,
+}
+
+/// The checks before a request.
+#[derive(Clone, Debug)]
+pub struct Gate {
+    /// Who may come in.
+    pub access: Access,
+    /// Rates and quotas.
+    pub rates: RateGate,
+    /// The limit on requests in progress.
+    pub limits: Limits,
+    /// The time of audit records.
+    pub clock: Clock,
+}
+
+/// An admitted request. It counts as in progress until this is dropped, and its bytes are charged then.
+pub struct Admitted {
+    tab: Option<Tab>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Gate {
+    /// The caller behind a credential, if it may do this now. Refusals are audited under `operation`.
+    ///
+    /// # Errors
+    /// As [`Access::caller`].
+    pub fn authorize(
+        &self,
+        credential: &Credential,
+        verb: Verb,
+        operation: &str,
+    ) -> Result<Caller, Problem> {
+        let (token, service) = (credential.token.as_deref(), credential.service.as_deref());
+        let places = self.access.places(Door::Http);
+        let caller = places
+            .client(credential.address, &HeaderMap::new())
+            .and_then(|address| {
+                self.access
+                    .authenticate(Door::Http, token, service, verb, address.0)
+            });
+        if let Err(problem) = &caller
+            && [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&problem.status())
+        {
+            self.access.audit().say(&Record {
+                at_unix_ms: self.clock.unix().0,
+                outcome: "refused",
+                code: Some(problem.code()),
+                who: None,
+                service: None,
+                from: Some(credential.address.to_string()),
+                door: Door::Http.name(),
+                method: "BINARY",
+                route: operation,
+                status: problem.status().as_u16(),
+                request_id: "",
+            });
+        }
+        caller
+    }
+
+    /// Counts one request for blocks.
+    ///
+    /// # Errors
+    /// 429 beyond a rate, a quota, or the limit on requests in progress.
+    pub async fn charge(&self, caller: &Caller) -> Result<Admitted, Problem> {
+        Ok(Admitted {
+            _permit: self.limits.enter()?,
+            tab: self.rates.count_blocks(caller).await?,
+        })
+    }
+}
+
+impl Admitted {
+    /// Adds bytes that were sent or received for the request.
+    pub fn add_bytes(&self, bytes: u64) {
+        if let Some(tab) = &self.tab {
+            tab.add(bytes);
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! `LOAD`: sends blocks from their leased pages, or copies them into the client's shared memory.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::BufMut as _;
+use ultrakv_cache::{BlockHeader, BlockKey};
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_wire::client::{Item, Kind};
+
+use super::namespace::Request;
+use super::session::Session;
+use crate::blocks::verify;
+
+/// A load leases, decodes and relays a window of blocks at a time: this many bytes or a 32nd of the budget, or one block.
+const WINDOW_BYTES_MAX: u64 = 16 << 20;
+const WINDOW_BLOCKS_MAX: usize = 1_024;
+
+impl Session {
+    pub(super) async fn load(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
+        for item in &request.items {
+            self.regions.range(item)?;
+        }
+        let shared = Arc::clone(&self.shared);
+        let cluster = &shared.state.cluster;
+        let (domain, deadline) = (&request.domain, request.deadline);
+        let budget_bytes = cluster.cache().bytes_max();
+        let window_bytes = WINDOW_BYTES_MAX.min(budget_bytes / 32);
+        let addresses = request.item_addresses();
+        let is_one_window = window_length(&request.items, window_bytes) == addresses.len();
+        if !is_one_window {
+            cluster.touch(domain, &addresses, deadline).await?;
+        }
+        let (mut items, mut addresses) = (request.items.as_slice(), addresses.as_slice());
+        let mut loaded = 0_u32;
+        while !items.is_empty() {
+            let length = window_length(items, window_bytes);
+            let (window, wanted);
+            ((window, items), (wanted, addresses)) =
+                (items.split_at(length), addresses.split_at(length));
+            let blocks = cluster
+                .lend(domain, wanted, is_one_window, deadline)
+                .await?;
+            let mut sending = Sending::new(&shared.sending_bytes);
+            for ((item, address), block) in window.iter().zip(wanted).zip(blocks) {
+                let Some(block) = block else {
+                    items = &[];
+                    break;
+                };
+                let header = block.header;
+                if header.payload_bytes > item.length {
+                    return Err(too_small(item, header.payload_bytes));
+                }
+                let frame = block_frame(item, &address.key, &header).into();
+                if let Some(mut range) = self.regions.range(item)? {
+                    if !verify(&address.key, &block, |chunk| range.write(chunk)).await {
+                        items = &[];
+                        break;
+                    }
+                    self.socket.queue(frame);
+                } else {
+                    // The client verifies these bytes.
+                    self.socket.queue(frame);
+                    block
+                        .extents
+                        .into_iter()
+                        .for_each(|extent| self.socket.queue(extent));
+                    sending.add(header.payload_bytes);
+                }
+                request.count(Kind::Load.name(), header.payload_bytes);
+                loaded += 1;
+            }
+            if sending.own_bytes > 0 {
+                let is_urgent = || shared.sending_bytes.load(Ordering::Relaxed) > budget_bytes / 4;
+                self.socket.flush(is_urgent).await?;
+            }
+        }
+        Ok(loaded.to_le_bytes().to_vec())
+    }
+}
+
+/// How many of these items are in the first window.
+fn window_length(items: &[Item], window_bytes: u64) -> usize {
+    let mut bytes = 0_u64;
+    let fitting = items.iter().take(WINDOW_BLOCKS_MAX).take_while(|item| {
+        let is_first = bytes == 0;
+        bytes = bytes.saturating_add(item.length.max(1));
+        is_first || bytes <= window_bytes
+    });
+    fitting.count()
+}
+
+fn block_frame(item: &Item, key: &BlockKey, header: &BlockHeader) -> Vec<u8> {
+    let (seed, preamble) = header.checksum_preamble(key);
+    let mut body = Vec::with_capacity(32 + preamble.len());
+    body.put_u32_le(item.index);
+    body.put_u32_le(header.tokens);
+    body.put_u64_le(header.payload_bytes);
+    body.put_u64_le(header.checksum);
+    body.put_u64_le(seed);
+    body.put_slice(&preamble);
+    Kind::Block.frame(&body)
+}
+
+fn too_small(item: &Item, block_bytes: u64) -> Problem {
+    let detail = format!(
+        "block {} has {block_bytes} bytes, and its buffer {}",
+        item.index, item.length
+    );
+    Problem::bad_request("buffer_too_small", detail)
+        .hint("pass buffers as long as the blocks that were stored")
+}
+
+/// One window's part of the bytes that wait for sockets.
+struct Sending<'a> {
+    total_bytes: &'a AtomicU64,
+    own_bytes: u64,
+}
+
+impl<'a> Sending<'a> {
+    const fn new(total_bytes: &'a AtomicU64) -> Self {
+        Self {
+            total_bytes,
+            own_bytes: 0,
+        }
+    }
+
+    fn add(&mut self, bytes: u64) {
+        self.own_bytes += bytes;
+        self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        self.total_bytes
+            .fetch_sub(self.own_bytes, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,120 @@
+//! The binary protocol for inference engines: chains of blocks over TCP, TLS, or a Unix socket with shared memory.
+//!
+//! `docs/binary-protocol.md` is the specification, and `ultrakv_wire::client` parses the frames.
+
+mod load;
+mod namespace;
+mod region;
+mod session;
+mod socket;
+mod store;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use axum::extract::State;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use serde::Serialize;
+use ultrakv_gateway_core::gate::Gate;
+use ultrakv_gateway_core::server::{BinaryHandler, Client, Transport};
+use ultrakv_wire::client::VERSION;
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use self::region::OpenRegions;
+use crate::KvState;
+
+/// Serves the binary protocol for a node.
+pub struct BinaryProtocol(Arc<Shared>);
+
+/// What all connections share.
+struct Shared {
+    state: KvState,
+    gate: Gate,
+    regions: OpenRegions,
+    /// Bytes of blocks that are leased until a socket has taken them.
+    sending_bytes: AtomicU64,
+}
+
+impl BinaryProtocol {
+    /// The protocol over this state, behind these checks.
+    #[must_use]
+    pub fn new(state: KvState, gate: Gate) -> Self {
+        Self(Arc::new(Shared {
+            state,
+            gate,
+            regions: OpenRegions::default(),
+            sending_bytes: AtomicU64::new(0),
+        }))
+    }
+}
+
+impl BinaryHandler for BinaryProtocol {
+    fn serve(&self, transport: Transport, client: Client) -> BoxFuture<'static, ()> {
+        session::serve(Arc::clone(&self.0), transport, client).boxed()
+    }
+}
+
+pub(crate) fn router() -> OpenApiRouter<KvState> {
+    OpenApiRouter::new().routes(routes!(nodes))
+}
+
+/// How to reach this node and its cluster by the binary protocol.
+#[derive(Debug, Serialize, ToSchema)]
+struct NodesAnswer {
+    /// The version of the protocol.
+    version: u32,
+    /// The id of the node that answers.
+    node: String,
+    /// Whether its port needs TLS.
+    tls: bool,
+    /// Its Unix socket; a leading `@` marks the abstract namespace.
+    local: Option<String>,
+    /// The largest block that it stores.
+    block_bytes_max: u64,
+    /// This node, then the other members that are up.
+    nodes: Vec<NodeAddress>,
+}
+
+/// A member of the cluster.
+#[derive(Debug, Serialize, ToSchema)]
+struct NodeAddress {
+    /// Its id.
+    id: String,
+    /// `host:port` of its HTTP listener, which also speaks the binary protocol; empty if it advertises none.
+    address: String,
+}
+
+impl NodesAnswer {
+    fn of(state: &KvState) -> Self {
+        let nodes = state
+            .cluster
+            .endpoints()
+            .into_iter()
+            .map(|node| NodeAddress {
+                id: node.id.to_string(),
+                address: node.address,
+            });
+        Self {
+            version: VERSION,
+            node: state.cluster.node_id().to_string(),
+            tls: state.settings.http.tls_cert.is_some(),
+            local: state.local_socket.as_deref().map(str::to_owned),
+            block_bytes_max: state.cluster.cache().block_bytes_max(),
+            nodes: nodes.collect(),
+        }
+    }
+}
+
+/// How inference engines reach this node and its cluster by the binary protocol.
+#[utoipa::path(
+    get,
+    path = "/v1/kv/nodes",
+    tag = "blocks",
+    responses((status = 200, description = "This node's transports, and the members that are up.", body = NodesAnswer)),
+)]
+async fn nodes(State(state): State<KvState>) -> axum::Json<NodesAnswer> {
+    axum::Json(NodesAnswer::of(&state))
+}

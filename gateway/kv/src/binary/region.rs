@@ -1,0 +1,181 @@
+//! Memory that a client on this machine shares with the node.
+//!
+//! The client can change it at any time, so the node never forms a reference to it. Blocks are read with `pread`, which also
+//! keeps the client's pages out of the node's resident set, and written through a raw pointer.
+
+#![expect(
+    unsafe_code,
+    reason = "a shared mapping is reachable through raw pointers only"
+)]
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+
+use memmap2::{MmapOptions, MmapRaw};
+use parking_lot::Mutex;
+use rustix::fs::{OFlags, SealFlags};
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_wire::client::Item;
+
+use crate::upload::Source;
+
+const REGION_BYTES_MAX: u64 = 64 << 30;
+const CONNECTION_REGIONS_MAX: usize = 64;
+/// Each costs a file descriptor, of those that the listeners leave free.
+const NODE_REGIONS_MAX: usize = 256;
+/// What `statfs` reports for an ordinary memfd. A write to a hole in a file of huge pages can raise `SIGBUS`.
+const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+
+/// A mapped memfd that cannot shrink.
+struct Region {
+    file: File,
+    map: MmapRaw,
+}
+
+/// The regions of all connections by device, inode and size. Connections that register the same file share one mapping, and so
+/// pay for its page faults once.
+#[derive(Default)]
+pub(super) struct OpenRegions(Mutex<BTreeMap<[u64; 3], Weak<Region>>>);
+
+impl OpenRegions {
+    fn open(&self, file: File) -> Result<Arc<Region>, Problem> {
+        // Seals first: only files in memory have them, so nothing below can block.
+        if !rustix::fs::fcntl_get_seals(&file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
+        {
+            return Err(invalid("the file is not a memfd sealed with F_SEAL_SHRINK"));
+        }
+        if !rustix::fs::fstatfs(&file).is_ok_and(|system| system.f_type == TMPFS_MAGIC) {
+            return Err(invalid("the memfd uses huge pages"));
+        }
+        if !rustix::fs::fcntl_getfl(&file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR)
+        {
+            return Err(invalid("the memfd is not open for reading and writing"));
+        }
+        let about = file.metadata().map_err(invalid)?;
+        let size = Some(about.len()).filter(|size| (1..=REGION_BYTES_MAX).contains(size));
+        let size = size.and_then(|size| usize::try_from(size).ok());
+        let size =
+            size.ok_or_else(|| invalid(format!("a region has 1 to {REGION_BYTES_MAX} bytes")))?;
+        let identity = [about.dev(), about.ino(), about.len()];
+        let mut open = self.0.lock();
+        if let Some(region) = open.get(&identity).and_then(Weak::upgrade) {
+            return Ok(region);
+        }
+        open.retain(|_, region| region.strong_count() > 0);
+        if open.len() >= NODE_REGIONS_MAX {
+            return Err(Problem::busy(format!(
+                "this node has {NODE_REGIONS_MAX} regions, as many as it may"
+            )));
+        }
+        let map = MmapOptions::new()
+            .len(size)
+            .map_raw(&file)
+            .map_err(invalid)?;
+        let region = Arc::new(Region { file, map });
+        open.insert(identity, Arc::downgrade(&region));
+        Ok(region)
+    }
+}
+
+/// The regions of one connection, by the client's numbers.
+#[derive(Default)]
+pub(super) struct Regions(BTreeMap<u32, Arc<Region>>);
+
+impl Regions {
+    pub(super) fn register(
+        &mut self,
+        number: u32,
+        file: Option<OwnedFd>,
+        open: &OpenRegions,
+    ) -> Result<(), Problem> {
+        let file = file.ok_or_else(|| {
+            invalid("no file descriptor came with the frame; only the Unix socket carries them")
+        })?;
+        if number == 0 || self.0.contains_key(&number) {
+            return Err(invalid(format!(
+                "the region number {number} is reserved or in use"
+            )));
+        }
+        if self.0.len() >= CONNECTION_REGIONS_MAX {
+            return Err(invalid(format!(
+                "a connection has at most {CONNECTION_REGIONS_MAX} regions"
+            )));
+        }
+        self.0.insert(number, open.open(file.into())?);
+        Ok(())
+    }
+
+    pub(super) fn unregister(&mut self, number: u32) {
+        self.0.remove(&number);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The part of a region that an item names; none if its bytes travel on the socket.
+    pub(super) fn range(&self, item: &Item) -> Result<Option<Range<'_>>, Problem> {
+        if item.region == 0 {
+            return Ok(None);
+        }
+        let range = self.0.get(&item.region).and_then(|region| {
+            let position = usize::try_from(item.offset).ok()?;
+            let end = position.checked_add(usize::try_from(item.length).ok()?)?;
+            (end <= region.map.len()).then_some(Range {
+                region,
+                position,
+                end,
+            })
+        });
+        let outside = || {
+            invalid(format!(
+                "block {} is not inside a registered region",
+                item.index
+            ))
+        };
+        range.map(Some).ok_or_else(outside)
+    }
+}
+
+/// A cursor over part of a region. `position <= end <= the length of the mapping`.
+pub(super) struct Range<'a> {
+    region: &'a Region,
+    position: usize,
+    end: usize,
+}
+
+impl Range<'_> {
+    /// Appends bytes, as far as they fit.
+    pub(super) fn write(&mut self, bytes: &[u8]) {
+        let length = bytes.len().min(self.end - self.position);
+        // SAFETY: `position` is inside the mapping or at its end.
+        let to = unsafe { self.region.map.as_mut_ptr().add(self.position) };
+        // SAFETY: the `length` bytes at `to` are mapped and writable, and stay so because the file cannot shrink. They do not
+        // overlap `bytes`, since the node never shares its own memory. The node never reads the mapping, so concurrent writes
+        // can only garble what the client itself sees.
+        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), to, length) };
+        self.position += length;
+    }
+}
+
+impl Source for Range<'_> {
+    fn poll_read(
+        &mut self,
+        _context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<usize, Problem>> {
+        let offset = u64::try_from(self.position).unwrap_or(u64::MAX);
+        self.position = self.end.min(self.position + buffer.len());
+        let read = self.region.file.read_exact_at(buffer, offset);
+        Poll::Ready(read.map(|()| buffer.len()).map_err(invalid))
+    }
+}
+
+fn invalid(why: impl ToString) -> Problem {
+    Problem::bad_request("region_invalid", why.to_string())
+        .hint("register a sealed memfd on this connection and stay inside it, or send the bytes on the socket")
+}

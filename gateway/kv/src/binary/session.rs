@@ -1,0 +1,197 @@
+//! One connection: the greeting, then one request after the other.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use bytes::BufMut as _;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use ultrakv_gateway_core::auth::Verb;
+use ultrakv_gateway_core::extract::parse_json;
+use ultrakv_gateway_core::gate::Credential;
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gateway_core::server::{Client, Transport};
+use ultrakv_wire::client::{CACHED, Chain, Kind, VERSION, parse_head, parse_region};
+
+use super::namespace::Request;
+use super::region::Regions;
+use super::socket::Socket;
+use super::{NodesAnswer, Shared};
+
+/// The body of `HELLO`. Unknown fields are ignored, so that a later client can offer more.
+#[derive(Deserialize)]
+struct Hello {
+    version: u32,
+    token: Option<String>,
+    service: Option<String>,
+}
+
+pub(super) struct Session {
+    pub(super) shared: Arc<Shared>,
+    pub(super) socket: Socket,
+    pub(super) regions: Regions,
+    client: Client,
+    /// None before `HELLO`.
+    credential: Option<Credential>,
+}
+
+/// Serves a connection until it ends.
+pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Client) {
+    let limits = &shared.state.settings.limits;
+    let mut session = Session {
+        socket: Socket::new(transport, limits.header_timeout),
+        shared: Arc::clone(&shared),
+        regions: Regions::default(),
+        client,
+        credential: None,
+    };
+    while session.socket.has_more().await {
+        let deadline = shared.state.clock.deadline(limits.request_timeout);
+        let _in_progress = session.client.begin(deadline);
+        let (kind, outcome) = match session.read_head().await {
+            Ok((kind, length)) => (kind, session.handle(kind, length).await),
+            Err(problem) => (Kind::Error, Err(problem)),
+        };
+        let code = outcome.as_ref().map_or_else(Problem::code, |_| "ok");
+        metrics::counter!("ultrakv_binary_requests_total", "operation" => kind.name(), "code" => code).increment(1);
+        let (frame, is_last) = match outcome {
+            Ok(body) => (kind.frame(&body), false),
+            Err(problem) => (error_frame(&problem), session.is_ended_by(kind, &problem)),
+        };
+        session.socket.queue(frame.into());
+        if session.socket.flush(|| false).await.is_err() {
+            return;
+        }
+        if is_last {
+            return session.socket.close().await;
+        }
+    }
+}
+
+impl Session {
+    async fn read_head(&mut self) -> Result<(Kind, usize), Problem> {
+        let (kind, length) = parse_head(self.socket.read_array().await?).map_err(malformed)?;
+        if (kind == Kind::Hello) == self.credential.is_some() {
+            return Err(malformed("HELLO comes first, and only once"));
+        }
+        Ok((kind, length))
+    }
+
+    /// Reads and handles a request, and returns the body of its response.
+    async fn handle(&mut self, kind: Kind, length: usize) -> Result<Vec<u8>, Problem> {
+        let shared = Arc::clone(&self.shared);
+        let (body, _heap) = self.socket.read_body(length, &shared.state.pools).await?;
+        let Some(credential) = &self.credential else {
+            return self.hello(&body);
+        };
+        let verb = match kind {
+            Kind::Store | Kind::Expect => Verb::Write,
+            _ => Verb::Read,
+        };
+        let caller = shared.gate.authorize(credential, verb, kind.name())?;
+        if matches!(kind, Kind::Register | Kind::Unregister) {
+            let number = parse_region(&body).map_err(malformed)?;
+            if kind == Kind::Register {
+                self.regions
+                    .register(number, self.socket.take_file(), &shared.regions)?;
+            } else {
+                self.regions.unregister(number);
+            }
+            self.client.keep_open(!self.regions.is_empty());
+            return Ok(Vec::new());
+        }
+        let admitted = shared.gate.charge(&caller).await?;
+        let chain = Chain::parse(kind, &body).map_err(malformed)?;
+        let request = Request::resolve(&shared.state, &caller, chain, admitted)?;
+        match kind {
+            Kind::Load => self.load(&request).await,
+            Kind::Store => self.store(&request).await,
+            Kind::Expect if request.next_use_ms.is_none() => {
+                Err(malformed("EXPECT needs the option next_use_ms"))
+            }
+            Kind::Expect => {
+                request.hint(&shared.state).await;
+                Ok(Vec::new())
+            }
+            _ => self.locate(&request).await,
+        }
+    }
+
+    fn hello(&mut self, body: &[u8]) -> Result<Vec<u8>, Problem> {
+        let hello: Hello = parse_json(body)?;
+        if hello.version != VERSION {
+            let detail = format!("this node speaks version {VERSION}, not {}", hello.version);
+            return Err(Problem::bad_request("version_unknown", detail)
+                .hint("upgrade the node, or use an older client"));
+        }
+        let credential = Credential {
+            token: hello.token,
+            service: hello.service,
+            address: self.client.address,
+        };
+        self.shared
+            .gate
+            .authorize(&credential, Verb::Read, Kind::Hello.name())?;
+        self.credential = Some(credential);
+        Ok(to_json(&NodesAnswer::of(&self.shared.state)))
+    }
+
+    async fn locate(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
+        let cluster = &self.shared.state.cluster;
+        if request.prefetch {
+            let chain = request.addresses.clone();
+            // A busy prefetcher only costs time.
+            let _busy = cluster
+                .prefetch()
+                .arrived(&request.domain, chain, request.tokens, None);
+        }
+        let locations = cluster.locate(&request.addresses, request.deadline).await?;
+        let mut body = Vec::with_capacity(4 + 2 * locations.len());
+        body.put_u32_le(u32::try_from(locations.len()).unwrap_or(u32::MAX));
+        let (mut numbers, mut nodes) = (BTreeMap::new(), Vec::new());
+        for location in locations {
+            let number = *numbers.entry(location.node).or_insert_with(|| {
+                nodes.push(cluster.endpoint(location.node));
+                // A cluster has at most 1 024 members.
+                u16::try_from(nodes.len() - 1).unwrap_or(0)
+            });
+            body.put_u16_le(if location.is_cached {
+                number | CACHED
+            } else {
+                number
+            });
+        }
+        body.extend(to_json(&nodes));
+        Ok(body)
+    }
+
+    /// Whether the connection ends with this error: it is not authenticated, or the next frame cannot be found.
+    fn is_ended_by(&self, kind: Kind, problem: &Problem) -> bool {
+        matches!(kind, Kind::Hello | Kind::Store | Kind::Error)
+            || problem.status() == StatusCode::UNAUTHORIZED
+            || problem.code() == "frame_invalid"
+            || self.socket.is_broken()
+    }
+}
+
+fn malformed(why: impl ToString) -> Problem {
+    Problem::bad_request("frame_invalid", why.to_string())
+        .hint("see docs/binary-protocol.md for the frames and their limits")
+}
+
+fn error_frame(problem: &Problem) -> Vec<u8> {
+    let mut body = json!(problem.body(None));
+    if let Some(fields) = body.as_object_mut() {
+        fields.insert(
+            "retry_after".to_owned(),
+            json!(problem.retry_after_seconds()),
+        );
+    }
+    Kind::Error.frame(&to_json(&body))
+}
+
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    // Only maps with keys that are not text can fail.
+    serde_json::to_vec(value).unwrap_or_default()
+}

@@ -1,0 +1,126 @@
+//! `STORE`: receives the blocks of a chain in order, from the socket or from the client's shared memory.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
+use ultrakv_cache::{BlockAddress, BlockHeader, Pin, PutRefusal};
+use ultrakv_cluster::block::Ack;
+use ultrakv_gateway_core::limits::body_too_slow;
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_wire::client::{Item, Kind};
+
+use super::namespace::Request;
+use super::session::Session;
+use crate::KvState;
+use crate::blocks::check_block;
+use crate::upload::Upload;
+
+impl Session {
+    pub(super) async fn store(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
+        let shared = Arc::clone(&self.shared);
+        let state = &shared.state;
+        let length_max = state.cluster.cache().block_bytes_max();
+        for item in &request.items {
+            check_block(item.length, request.tokens, length_max)?;
+            self.regions.range(item)?;
+            if let Some(bytes) = request.block_bytes.filter(|bytes| *bytes != item.length) {
+                let detail = format!(
+                    "block {} has {} bytes, and its layout {bytes}",
+                    item.index, item.length
+                );
+                return Err(Problem::bad_request("layout_mismatch", detail)
+                    .hint("declare the layout that the blocks have, or none"));
+            }
+        }
+        let mut outcomes = Vec::with_capacity(request.items.len());
+        let mut stored = Stored::Known;
+        for (item, address) in request.items.iter().zip(request.item_addresses()) {
+            // Blocks behind a gap could never be part of a prefix.
+            stored = if stored == Stored::NotAdmitted {
+                self.skip(item).await?
+            } else {
+                self.store_block(state, request, item, address).await?
+            };
+            request.count(Kind::Store.name(), item.length);
+            outcomes.push(match stored {
+                Stored::Copies(_) => 0,
+                Stored::Known => 1,
+                Stored::NotAdmitted => 2,
+            });
+        }
+        request.hint(state).await;
+        Ok(outcomes)
+    }
+
+    async fn store_block(
+        &mut self,
+        state: &KvState,
+        request: &Request,
+        item: &Item,
+        address: BlockAddress,
+    ) -> Result<Stored, Problem> {
+        let parent = item
+            .position()
+            .checked_sub(1)
+            .and_then(|at| request.addresses.get(at));
+        let put = BlockPut {
+            address,
+            parent: parent.map(|parent| parent.key),
+            depth: item.index,
+            header: BlockHeader::unsealed(request.layout, request.tokens, item.length),
+            payload: Bytes::new(),
+            pin: Pin::None,
+            ttl_ms: request.ttl_ms,
+        };
+        let begin = || Upload::begin(state, &request.domain, put, Ack::One, request.deadline);
+        let stall = state.settings.limits.header_timeout;
+        let upload = if let Some(mut range) = self.regions.range(item)? {
+            // With the checksum in hand, nothing else depends on the client.
+            let checksum = u64::from_le_bytes(self.socket.read_array().await?);
+            let mut upload = match begin().await {
+                Ok(upload) => upload,
+                Err(error) => return declined(error),
+            };
+            if let Some(stored) = upload.settled() {
+                return Ok(stored);
+            }
+            upload.receive(&mut range, true, stall).await?;
+            upload.check(checksum)?;
+            upload
+        } else {
+            // A request that sends nothing reserves nothing.
+            if tokio::time::timeout(stall, self.socket.has_more()).await != Ok(true) {
+                return Err(body_too_slow());
+            }
+            let mut upload = match begin().await {
+                Ok(upload) => upload,
+                Err(error) => {
+                    declined(error)?;
+                    return self.skip(item).await;
+                }
+            };
+            upload.receive(&mut self.socket, true, stall).await?;
+            let checksum = upload.wait_for(self.socket.read_array()).await?;
+            upload.check(u64::from_le_bytes(checksum))?;
+            upload
+        };
+        upload.commit().await.or_else(declined)
+    }
+
+    /// Discards an item's bytes and checksum.
+    async fn skip(&mut self, item: &Item) -> Result<Stored, Problem> {
+        let inline_bytes = if item.region == 0 { item.length } else { 0 };
+        self.socket.skip(inline_bytes + 8).await?;
+        Ok(Stored::NotAdmitted)
+    }
+}
+
+/// A cache that is full or busy is an outcome, not an error.
+fn declined(error: PutError) -> Result<Stored, Problem> {
+    match error {
+        PutError::Refused(PutRefusal::NoRoom | PutRefusal::Quota)
+        | PutError::Request(RequestError::Busy) => Ok(Stored::NotAdmitted),
+        error => Err(error.into()),
+    }
+}

@@ -1,0 +1,87 @@
+//! Sends leased blocks over HTTP without copying them, after one pass that checks them.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use axum::body::{Bytes, HttpBody};
+use hyper::body::{Frame, SizeHint};
+use ultrakv_actors::BlockLease;
+use ultrakv_cache::{BlockKey, Checksum};
+
+/// Whether a block is what was stored under its key; if not, it is a miss. `visit` sees each chunk while that is in the
+/// processor's cache.
+pub(crate) async fn verify(
+    key: &BlockKey,
+    block: &BlockLease,
+    mut visit: impl FnMut(&[u8]),
+) -> bool {
+    let mut checksum = block.header.begin_checksum(key);
+    for extent in &block.extents {
+        for chunk in extent.chunks(Checksum::CHUNK_BYTES) {
+            checksum.update(chunk);
+            visit(chunk);
+            tokio::task::consume_budget().await;
+        }
+    }
+    let is_intact = checksum.finish() == block.header.checksum;
+    if !is_intact {
+        metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
+        tracing::error!(
+            ?key,
+            "a block's checksum does not hold; it is treated as missing"
+        );
+    }
+    is_intact
+}
+
+/// An intact block, with the XXH3-64 of its bytes that HTTP clients are given.
+pub(super) async fn checked(
+    key: &BlockKey,
+    block: Option<BlockLease>,
+) -> Option<(BlockLease, u64)> {
+    let (block, mut plain) = (block?, Checksum::default());
+    let is_intact = verify(key, &block, |chunk| plain.update(chunk)).await;
+    is_intact.then(|| (block, plain.finish()))
+}
+
+/// An answer in pieces that lie where they are: nothing is copied into one buffer, and the length is known in advance.
+#[derive(Default)]
+pub(super) struct Pieces {
+    pieces: VecDeque<Bytes>,
+    left_bytes: u64,
+}
+
+impl Pieces {
+    pub(super) fn push(&mut self, piece: Bytes) {
+        let bytes = u64::try_from(piece.len()).unwrap_or(u64::MAX);
+        self.left_bytes = self.left_bytes.saturating_add(bytes);
+        self.pieces.push_back(piece);
+    }
+}
+
+impl HttpBody for Pieces {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let Some(piece) = self.pieces.pop_front() else {
+            return Poll::Ready(None);
+        };
+        let bytes = u64::try_from(piece.len()).unwrap_or(u64::MAX);
+        self.left_bytes = self.left_bytes.saturating_sub(bytes);
+        Poll::Ready(Some(Ok(Frame::data(piece))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.pieces.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left_bytes)
+    }
+}

@@ -1,0 +1,177 @@
+//! Blocks that are streamed into pages over HTTP: large ones, slow ones, and many at once.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use reqwest::Method;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use ultrakv_config::Devices;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::blocks::{FRAMES, frame, get, put};
+use crate::house::{House, failure, json, send, settings};
+
+const MIB: usize = 1 << 20;
+
+/// Bytes that differ from those of every other seed, and from their own at every other position.
+pub(crate) fn payload(seed: u8, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&[seed]).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+async fn read(house: &House, name: &str) -> Vec<u8> {
+    let answer = send(get(house, name)).await;
+    assert_eq!(answer.status(), 200, "{name}");
+    answer.bytes().await.expect("a body").into()
+}
+
+/// Sends the head of a PUT and the first of its bytes.
+async fn begin_put(house: &House, name: &str, length: usize, first: &[u8]) -> BufReader<TcpStream> {
+    let mut stream = TcpStream::connect(house.http_address())
+        .await
+        .expect("a connection");
+    let head = format!(
+        "PUT /v1/kv/blocks/{name} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n"
+    );
+    stream
+        .write_all(&[head.as_bytes(), first].concat())
+        .await
+        .expect("sent");
+    BufReader::new(stream)
+}
+
+/// The next line of the response that contains `part`.
+async fn line_with(stream: &mut BufReader<TcpStream>, part: &str) -> String {
+    let mut lines = stream.lines();
+    loop {
+        let line = lines.next_line().await.expect("read").expect("such a line");
+        if line.contains(part) {
+            return line;
+        }
+    }
+}
+
+/// The sums over all shards of the bytes in use and of the budgets, and the largest budget.
+async fn shards(house: &House) -> (u64, u64, u64) {
+    let deadline = house.cluster().clock().deadline(Duration::from_secs(30));
+    let reports = house.cluster().stats(deadline).await.expect("reports");
+    reports.iter().fold((0, 0, 0), |(used, sum, most), report| {
+        let budget = report.budget.bytes_max;
+        (
+            used + report.stats.usage.bytes,
+            sum + budget,
+            most.max(budget),
+        )
+    })
+}
+
+async fn until(house: &House, holds: impl Fn((u64, u64, u64)) -> bool) {
+    let wait = async { while !holds(shards(house).await) {} };
+    tokio::time::timeout(Duration::from_secs(30), wait)
+        .await
+        .expect("it comes to that");
+}
+
+#[tokio::test]
+async fn a_quarter_of_the_budget_is_stored_whatever_the_number_of_shards() {
+    for count in [1, 4, 16] {
+        let mut settings = settings();
+        settings.cache.bytes_max = 16 << 20;
+        settings.cache.entry_bytes_max = 1 << 20;
+        settings.cache.devices = Devices::Count(count);
+        // So that no block is declined.
+        settings.cache.policy = Some("lru".to_owned());
+        let house = House::open(settings).await;
+        for seed in 0..6 {
+            let (name, block) = (seed.to_string(), payload(seed, 4 * MIB));
+            assert_eq!(
+                json(put(&house, &name, &block)).await.0,
+                201,
+                "{count} shards"
+            );
+            assert!(read(&house, &name).await == block, "{count} shards");
+            let (used, budget, _) = shards(&house).await;
+            assert!(used <= 16 << 20 && budget == 16 << 20, "{used} of {budget}");
+        }
+        for seed in 0..6 {
+            send(house.http(Method::DELETE, &format!("/v1/kv/blocks/{seed}"))).await;
+        }
+        until(&house, |(_, _, most)| most == (16 << 20) / u64::from(count)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_block_above_the_limit_is_refused_by_name_before_its_body_is_sent() {
+    let mut settings = settings();
+    settings.cache.bytes_max = 256 << 20;
+    let house = House::open(settings).await;
+    let mut stream = begin_put(&house, "big", 64 * MIB + 1, b"").await;
+    assert!(line_with(&mut stream, "HTTP/1.1").await.contains(" 413 "));
+    stream.get_mut().shutdown().await.expect("shut down");
+    let problem = line_with(&mut stream, "body_too_large").await;
+    assert!(problem.contains("the limit is 67108864"), "{problem}");
+}
+
+#[tokio::test]
+async fn a_sender_that_stalls_gives_its_pages_back_and_is_stored_when_it_goes_on() {
+    let house = House::open(settings()).await;
+    let block = payload(1, 16 * MIB);
+    let (first, rest) = block.split_at(100_001);
+    let mut stream = begin_put(&house, "slow", block.len(), first).await;
+    until(&house, |(used, ..)| used >= 16 << 20).await;
+    until(&house, |(used, ..)| used < 16 << 20).await;
+    stream.write_all(rest).await.expect("sent");
+    assert!(line_with(&mut stream, "HTTP/1.1").await.contains(" 201 "));
+    assert!(read(&house, "slow").await == block);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_writers_than_fit_at_once_all_succeed() {
+    let mut settings = settings();
+    settings.cache.policy = Some("lru".to_owned());
+    let house = House::open(settings).await;
+    let block = payload(2, 12 * MIB);
+    let puts = (0..8).map(|number| json(put(&house, &number.to_string(), &block)));
+    for (status, answer) in join_all(puts).await {
+        assert_eq!(status, 201, "{answer}");
+    }
+}
+
+#[tokio::test]
+async fn a_streamed_batch_goes_on_after_a_refused_block_and_stops_at_a_malformed_frame() {
+    let house = House::open(settings()).await;
+    let batch = |body: Vec<u8>| {
+        let request = house.http(Method::POST, "/v1/kv/put");
+        request.header("content-type", FRAMES).body(body)
+    };
+    let block = payload(3, 3 * MIB + 17);
+    let frames = [
+        frame("wrong", "", 16, Some(1), &block),
+        frame("", "", 16, None, &block),
+        frame("right", "wrong", 16, Some(xxh3_64(&block)), &block),
+    ];
+    let (status, answer) = json(batch(frames.concat())).await;
+    assert_eq!(status, 200, "{answer}");
+    let codes = [0, 1, 2].map(|at| answer["results"][at]["code"].as_str());
+    assert_eq!(
+        codes,
+        [Some("checksum_mismatch"), Some("name_invalid"), None]
+    );
+    assert!(read(&house, "right").await == block);
+    assert_eq!(send(get(&house, "wrong")).await.status(), 404);
+
+    for (name, length, status) in [("short", MIB, 404), ("long", 5 * MIB, 200)] {
+        let body = [
+            frame(name, "", 16, None, &payload(4, length)),
+            b"cut".to_vec(),
+        ];
+        assert_eq!(
+            failure(batch(body.concat())).await,
+            (400, "frames_invalid".to_owned())
+        );
+        assert_eq!(send(get(&house, name)).await.status(), status, "{name}");
+    }
+}

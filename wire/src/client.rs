@@ -1,0 +1,363 @@
+//! Frames of the binary protocol between inference engines and nodes. `docs/binary-protocol.md` is the specification.
+//!
+//! Parsing borrows from the frame and checks every count against the bytes that are there, so a frame cannot cost more
+//! memory than its own length.
+
+use bytes::{Buf as _, BufMut as _};
+use thiserror::Error;
+
+/// The version that this build speaks.
+pub const VERSION: u32 = 1;
+/// The first byte of every frame. No HTTP request and no TLS record begins with it.
+pub const MAGIC: u8 = 0xB5;
+/// The protocol's name in a TLS handshake.
+pub const ALPN: &[u8] = b"ultrakv/1";
+/// Bytes of a frame before its body.
+pub const HEAD_BYTES: usize = 8;
+/// The longest body of a frame.
+pub const BODY_BYTES_MAX: usize = 16 << 20;
+/// The longest `HELLO`, and the longest options of a chain.
+pub const JSON_BYTES_MAX: usize = 16 << 10;
+/// The most keys in a chain.
+pub const KEYS_MAX: usize = 65_536;
+/// The longest key.
+pub const KEY_BYTES_MAX: usize = 512;
+/// The bit of a placement that says that the block is cached.
+pub const CACHED: u16 = 1 << 15;
+
+const ITEM_BYTES: usize = 24;
+
+/// What a frame is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Opens a connection.
+    Hello,
+    /// Registers shared memory.
+    Register,
+    /// Ends a registration.
+    Unregister,
+    /// Asks where the blocks of a chain are.
+    Locate,
+    /// Reads blocks.
+    Load,
+    /// Writes blocks.
+    Store,
+    /// Announces a use of a chain.
+    Expect,
+    /// One block of the response to a load.
+    Block,
+    /// A refusal.
+    Error,
+}
+
+impl Kind {
+    /// The kinds that clients send.
+    pub const REQUESTS: [Self; 7] = [
+        Self::Hello,
+        Self::Register,
+        Self::Unregister,
+        Self::Locate,
+        Self::Load,
+        Self::Store,
+        Self::Expect,
+    ];
+
+    const fn row(self) -> (u8, &'static str) {
+        match self {
+            Self::Hello => (1, "hello"),
+            Self::Register => (2, "register"),
+            Self::Unregister => (3, "unregister"),
+            Self::Locate => (4, "locate"),
+            Self::Load => (5, "load"),
+            Self::Store => (6, "store"),
+            Self::Expect => (7, "expect"),
+            Self::Block => (128, "block"),
+            Self::Error => (255, "error"),
+        }
+    }
+
+    /// Its name in logs and metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        self.row().1
+    }
+
+    /// The frame of this kind around `body`.
+    #[must_use]
+    pub fn frame(self, body: &[u8]) -> Vec<u8> {
+        let mut frame = Vec::with_capacity(HEAD_BYTES + body.len());
+        frame.put_slice(&[MAGIC, self.row().0, 0, 0]);
+        put_count(&mut frame, body.len());
+        frame.put_slice(body);
+        frame
+    }
+}
+
+/// Why bytes are not a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum Malformed {
+    /// Wrong magic, reserved bytes that are not zero, or a kind that is no request.
+    #[error("the frame does not begin as a request of version {VERSION}")]
+    Head,
+    /// The body or its JSON is too long.
+    #[error("the frame or its JSON is longer than {0} bytes")]
+    TooLong(usize),
+    /// Counts and lengths do not add up to the body.
+    #[error("the counts and lengths in the frame do not add up to its body")]
+    Length,
+    /// No key, or too many.
+    #[error("a chain has 1 to {KEYS_MAX} keys")]
+    KeyCount,
+    /// An empty key, or too long a one.
+    #[error("a key has 1 to {KEY_BYTES_MAX} bytes")]
+    KeyLength,
+    /// Items out of order or beyond the chain, or an offset without a region.
+    #[error(
+        "items select keys of the chain in increasing order, and have an offset only with a region"
+    )]
+    Item,
+}
+
+impl From<bytes::TryGetError> for Malformed {
+    fn from(_: bytes::TryGetError) -> Self {
+        Self::Length
+    }
+}
+
+/// The kind of a request and the length of its body.
+///
+/// # Errors
+/// For a head that no client sends, and for a body beyond the limit.
+pub fn parse_head(head: [u8; HEAD_BYTES]) -> Result<(Kind, usize), Malformed> {
+    let [MAGIC, number, 0, 0, length @ ..] = head else {
+        return Err(Malformed::Head);
+    };
+    let mut requests = Kind::REQUESTS.into_iter();
+    let kind = requests.find(|kind| kind.row().0 == number);
+    let kind = kind.ok_or(Malformed::Head)?;
+    let length_max = match kind {
+        Kind::Hello | Kind::Register | Kind::Unregister => JSON_BYTES_MAX,
+        _ => BODY_BYTES_MAX,
+    };
+    match count(&mut length.as_slice())? {
+        length if length <= length_max => Ok((kind, length)),
+        _ => Err(Malformed::TooLong(length_max)),
+    }
+}
+
+/// The body of `LOCATE`, `LOAD`, `STORE` and `EXPECT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chain<'a> {
+    /// The namespace and the request's options, as JSON.
+    pub options: &'a [u8],
+    /// The client's keys, from block 0.
+    pub keys: Vec<&'a [u8]>,
+    /// The blocks to load or store; none for the other kinds.
+    pub items: Vec<Item>,
+}
+
+/// One block to load or store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Item {
+    /// Its position in the chain.
+    pub index: u32,
+    /// The registered region that has its bytes; 0 if they travel on the socket.
+    pub region: u32,
+    /// Where they begin in the region.
+    pub offset: u64,
+    /// Its length, or for a load the room for it.
+    pub length: u64,
+}
+
+impl<'a> Chain<'a> {
+    /// Parses the body of a request of this kind.
+    ///
+    /// # Errors
+    /// For anything that [`Chain::encode`] cannot have written within the limits.
+    pub fn parse(kind: Kind, mut body: &'a [u8]) -> Result<Self, Malformed> {
+        let body = &mut body;
+        let options_bytes = count(body)?;
+        if options_bytes > JSON_BYTES_MAX {
+            return Err(Malformed::TooLong(JSON_BYTES_MAX));
+        }
+        let options = take(body, options_bytes)?;
+        let key_count = count(body)?;
+        if !(1..=KEYS_MAX).contains(&key_count) {
+            return Err(Malformed::KeyCount);
+        }
+        let mut lengths = take(body, 2 * key_count)?;
+        let mut keys = Vec::with_capacity(key_count);
+        while let Ok(length) = lengths.try_get_u16_le().map(usize::from) {
+            if !(1..=KEY_BYTES_MAX).contains(&length) {
+                return Err(Malformed::KeyLength);
+            }
+            keys.push(take(body, length)?);
+        }
+        let item_count = if has_items(kind) { count(body)? } else { 0 };
+        if item_count.checked_mul(ITEM_BYTES) != Some(body.len()) {
+            return Err(Malformed::Length);
+        }
+        let mut items: Vec<Item> = Vec::with_capacity(item_count.min(key_count));
+        while !body.is_empty() {
+            let item = Item {
+                index: body.try_get_u32_le()?,
+                region: body.try_get_u32_le()?,
+                offset: body.try_get_u64_le()?,
+                length: body.try_get_u64_le()?,
+            };
+            if item.position() >= key_count
+                || items.last().is_some_and(|last| last.index >= item.index)
+                || item.region == 0 && item.offset != 0
+            {
+                return Err(Malformed::Item);
+            }
+            items.push(item);
+        }
+        Ok(Self {
+            options,
+            keys,
+            items,
+        })
+    }
+
+    /// The body of a request of this kind.
+    #[must_use]
+    pub fn encode(&self, kind: Kind) -> Vec<u8> {
+        let mut body = Vec::new();
+        put_count(&mut body, self.options.len());
+        body.put_slice(self.options);
+        put_count(&mut body, self.keys.len());
+        for key in &self.keys {
+            body.put_u16_le(u16::try_from(key.len()).unwrap_or(u16::MAX));
+        }
+        self.keys.iter().for_each(|key| body.put_slice(key));
+        if has_items(kind) {
+            put_count(&mut body, self.items.len());
+            for item in &self.items {
+                body.put_u32_le(item.index);
+                body.put_u32_le(item.region);
+                body.put_u64_le(item.offset);
+                body.put_u64_le(item.length);
+            }
+        }
+        body
+    }
+}
+
+impl Item {
+    /// Its index, for slices.
+    #[must_use]
+    pub fn position(&self) -> usize {
+        usize::try_from(self.index).unwrap_or(usize::MAX)
+    }
+}
+
+/// The region number that is the body of `REGISTER` and `UNREGISTER`.
+///
+/// # Errors
+/// For a body of another length.
+pub fn parse_region(body: &[u8]) -> Result<u32, Malformed> {
+    let number = body.try_into().map_err(|_| Malformed::Length)?;
+    Ok(u32::from_le_bytes(number))
+}
+
+const fn has_items(kind: Kind) -> bool {
+    matches!(kind, Kind::Load | Kind::Store)
+}
+
+fn count(body: &mut &[u8]) -> Result<usize, Malformed> {
+    Ok(usize::try_from(body.try_get_u32_le()?).unwrap_or(usize::MAX))
+}
+
+fn put_count(body: &mut Vec<u8>, count: usize) {
+    body.put_u32_le(u32::try_from(count).unwrap_or(u32::MAX));
+}
+
+fn take<'a>(body: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
+    body.split_off(..length).ok_or(Malformed::Length)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Version 1 as clients send it. These bytes must parse in every later release.
+    const GOLDEN: &[u8] = include_bytes!("client-v1-load.bin");
+
+    fn load() -> Chain<'static> {
+        let item = |index, region, offset| Item {
+            index,
+            region,
+            offset,
+            length: 4_096,
+        };
+        Chain {
+            options: br#"{"model":"m"}"#,
+            keys: vec![b"a", b"bc", b"def"],
+            items: vec![item(1, 0, 0), item(2, 7, 8_192)],
+        }
+    }
+
+    #[test]
+    fn reads_and_writes_the_golden_frame() {
+        let (head, body) = GOLDEN.split_first_chunk().unwrap();
+        assert_eq!(parse_head(*head), Ok((Kind::Load, body.len())));
+        assert_eq!(Chain::parse(Kind::Load, body), Ok(load()));
+        assert_eq!(Kind::Load.frame(&load().encode(Kind::Load)), GOLDEN);
+    }
+
+    #[test]
+    fn refuses_a_body_that_is_cut_or_too_long() {
+        let mut body = load().encode(Kind::Load);
+        for length in 0..body.len() {
+            assert_eq!(
+                Chain::parse(Kind::Load, &body[..length]),
+                Err(Malformed::Length)
+            );
+        }
+        body.push(0);
+        assert_eq!(Chain::parse(Kind::Load, &body), Err(Malformed::Length));
+    }
+
+    #[test]
+    fn holds_chains_to_their_limits() {
+        let check = |change: fn(&mut Chain<'static>), expected| {
+            let mut chain = load();
+            change(&mut chain);
+            let body = chain.encode(Kind::Store);
+            assert_eq!(Chain::parse(Kind::Store, &body).err(), expected);
+        };
+        check(|chain| chain.keys = vec![b"k"; KEYS_MAX], None);
+        check(
+            |chain| chain.keys = vec![b"k"; KEYS_MAX + 1],
+            Some(Malformed::KeyCount),
+        );
+        check(|chain| chain.keys.clear(), Some(Malformed::KeyCount));
+        check(|chain| chain.keys[0] = &[0; KEY_BYTES_MAX], None);
+        check(
+            |chain| chain.keys[0] = &[0; KEY_BYTES_MAX + 1],
+            Some(Malformed::KeyLength),
+        );
+        check(|chain| chain.keys[0] = b"", Some(Malformed::KeyLength));
+        check(|chain| chain.items[1].index = 3, Some(Malformed::Item));
+        check(|chain| chain.items[1].index = 1, Some(Malformed::Item));
+        check(|chain| chain.items[0].offset = 1, Some(Malformed::Item));
+    }
+
+    #[test]
+    fn refuses_foreign_heads_and_long_bodies() {
+        assert_eq!(parse_head(*b"GET / HT"), Err(Malformed::Head));
+        assert_eq!(
+            parse_head([MAGIC, 128, 0, 0, 0, 0, 0, 0]),
+            Err(Malformed::Head)
+        );
+        assert_eq!(
+            parse_head([MAGIC, 4, 1, 0, 0, 0, 0, 0]),
+            Err(Malformed::Head)
+        );
+        let long = |number| parse_head([MAGIC, number, 0, 0, 1, 0, 0, 1]);
+        assert_eq!(long(1), Err(Malformed::TooLong(JSON_BYTES_MAX)));
+        assert_eq!(long(4), Err(Malformed::TooLong(BODY_BYTES_MAX)));
+    }
+}
