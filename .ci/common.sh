@@ -22,7 +22,8 @@ if [ -z "${CARGO_TARGET_DIR-}" ]; then
     cargo clean --quiet --locked --workspace
     cargo clean --quiet --locked --workspace --release
 fi
-export ULTRAKV_BIN=$CARGO_TARGET_DIR/debug/ultrakv
+ULTRAKV_BIN=$(realpath -m "$CARGO_TARGET_DIR/debug/ultrakv")
+export ULTRAKV_BIN
 
 table=()
 step() { # step NAME COMMAND...
