@@ -94,7 +94,7 @@ def allocate(nbytes: int) -> memoryview:
         raise RequestError("buffer_invalid", "a buffer has 1 byte to 64 GiB")
     if not hasattr(os, "memfd_create"):
         return memoryview(mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE))
-    fd = os.memfd_create("ultrakv", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = os.memfd_create("ultrakv-buffer", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     try:
         os.ftruncate(fd, nbytes)
         fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)

@@ -7,6 +7,7 @@
 //! - [`hub`]: models fetched by their names from a hub of our own, and as Python's client has them;
 //! - [`servers`]: a node whose model is other processes, stopped and started again;
 //! - [`clients`]: other people's programs, and our Python module, against our doors (they skip aloud when absent);
+//! - [`engines`]: the pytest suite of the Python package `ultrakv` and its vLLM connector;
 //! - [`faq`]: every command and snippet of the FAQ, run as it stands;
 //! - [`docker`]: our image and compose files under a real engine (skips aloud without one).
 
@@ -19,6 +20,7 @@ mod clients;
 mod cluster;
 mod docker;
 mod doors;
+mod engines;
 mod faq;
 mod hub;
 mod secrets;

@@ -1,0 +1,33 @@
+//! Runs the pytest suite of the Python package `ultrakv` (`tests/python`) against real nodes. It is skipped
+//! where Python or its packages are absent, and fails for their absence under `CI`.
+
+use std::process::Command;
+
+use ultrakv_tests::{binary, peer, without_own_variables};
+
+#[test]
+fn the_python_client_and_the_vllm_connector_pass_their_tests() {
+    let packages = "import hatchling, numpy, pytest, xxhash";
+    let peers = [
+        peer("python", &["-c", packages]),
+        peer("openssl", &["version"]),
+    ];
+    let [Some(python), Some(_)] = peers else {
+        return;
+    };
+    let mut command = Command::new(python);
+    without_own_variables(&mut command);
+    let output = command
+        .args(["-m", "pytest", "--quiet"])
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/python"))
+        .env("ULTRAKV_BIN", binary().expect("a binary"))
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .output()
+        .expect("python runs");
+    assert!(
+        output.status.success(),
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
+}

@@ -1,0 +1,116 @@
+"""Records ../vllm_calls.jsonl from real vLLM. Run it after a change of vLLM, or of the results that the connector gives it."""
+
+import json
+import os
+import pathlib
+import sys
+
+HERE = pathlib.Path(__file__).resolve().parent
+sys.path += [str(HERE.parent), str(HERE.parents[1] / "show")]
+
+import clientlib  # noqa: E402
+import engine  # noqa: E402
+import vllm_calls  # noqa: E402
+import vllmlib  # noqa: E402
+
+os.environ |= vllmlib.ENVIRONMENT
+
+import vllm  # noqa: E402
+from ultrakv.vllm import UltraKVConnector  # noqa: E402
+
+lines, requests, fields, faults = [], {}, {}, []
+
+
+def changes(request):
+    name = request.request_id
+    requests[name] = request
+    now = {field: getattr(request, field) for field in vllm_calls.REQUEST_FIELDS}
+    before, hashed = fields.get(name, ({}, 0))
+    fields[name] = now, len(request.block_hashes)
+    changed = {field: value for field, value in now.items() if before.get(field) != value}
+    if new := request.block_hashes[hashed:]:
+        changed["new_hashes"] = [block_hash[:6].hex() for block_hash in new]
+    return [name, changed]
+
+
+ARGUMENTS = {
+    "get_num_new_matched_tokens": lambda request, tokens: [changes(request), tokens],
+    "update_state_after_alloc": lambda request, blocks, tokens: [changes(request), blocks.get_block_ids()[0], tokens],
+    "build_connector_meta": lambda output: [
+        [changes(requests[name]), tokens, output.kv_connector_block_state.get_block_ids(name)[0]]
+        for name, tokens in output.num_scheduled_tokens.items()
+    ],
+    "request_finished": lambda request, pages: [changes(request), pages],
+    "update_connector_output": lambda _: [],
+    "bind_connector_metadata": lambda _: [],
+    "start_load_kv": lambda _: [None],
+    "wait_for_save": list,
+    "get_finished": lambda ids: [sorted(ids)],
+    "get_block_ids_with_load_errors": list,
+    "build_connector_worker_meta": list,
+}
+
+
+class Recorder(UltraKVConnector):
+    def register_kv_caches(self, kv_caches):
+        super().register_kv_caches(kv_caches)
+        first = next(iter(kv_caches.values()))
+        storage = first.untyped_storage()
+        lines.append(
+            {
+                "vllm": vllm.__version__,
+                "pages": self._kv_cache_config.num_blocks,
+                "block_tokens": self._block_tokens,
+                "page_bytes": next(iter(self._specs.values())).page_size_bytes,
+                "storage_bytes": storage.nbytes(),
+                "shape": list(first.shape),
+                "strides": first.stride(),
+                "offsets": {name: tensor.data_ptr() - storage.data_ptr() for name, tensor in kv_caches.items()},
+            }
+        )
+        lines.append([])
+
+
+def recording(method):
+    def record(self, *arguments, **_):
+        recorded = ARGUMENTS[method](*arguments)
+        result = vllm_calls.settled(self, method, *arguments, of=UltraKVConnector)
+        if method == "build_connector_meta":
+            lines.append([])
+        lines[-1].append([method, recorded, vllm_calls.plain(method, result)])
+        if method == "build_connector_meta" and result.loads and faults:
+            lines[-1].append(["lose_cache", [], None])
+            faults.pop()()
+        return result
+
+    return record
+
+
+def main():
+    for method in ARGUMENTS:
+        setattr(Recorder, method, recording(method))
+    binary = clientlib.binary()
+    started = [clientlib.start_node(binary)]
+
+    def lose_cache():
+        clientlib.kill(started[0])
+        started.append(clientlib.start_node(binary, http=started[0].http))
+
+    try:
+        llm = engine.start(vllmlib.connector(clientlib.url(started[0]), "Recorder", "__main__"))
+        engine.generate(llm, engine.PROMPTS)
+        assert llm.reset_prefix_cache()
+        engine.generate(llm, engine.PROMPTS[:1])
+        engine.generate(llm, engine.PROMPTS[1:3])
+        faults.append(lose_cache)
+        for _ in range(2):
+            assert llm.reset_prefix_cache()
+            engine.generate(llm, engine.PROMPTS[3:])
+    finally:
+        for node in started:
+            node.close()
+    vllm_calls.PATH.write_text("".join(json.dumps(line, separators=(",", ":")) + "\n" for line in lines))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,75 @@
+"""torch tensors as buffers, the Transformers integration, and the torch half of the connector's GPU path."""
+
+import clientlib
+import pytest
+import torch
+import transformers
+from clientlib import chain
+from ultrakv import RequestError
+from ultrakv.transformers import PrefixCache
+
+SHAPE = {"vocab_size": 99, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 3, "num_attention_heads": 4}
+
+
+def test_tensors_are_buffers(client):
+    cache, keys = client.namespace("m"), chain(2)
+    blocks = torch.randn(2, 8, 100).bfloat16()
+    found = torch.frombuffer(client.buffer(blocks.nbytes), dtype=torch.bfloat16).view(blocks.shape)
+    assert client.is_shared(found[1]) and not client.is_shared(blocks)
+    assert cache.store(keys, blocks) == cache.load(keys, found) == 2
+    assert torch.equal(found, blocks)
+    with pytest.raises(RequestError, match="buffer_invalid"):
+        cache.load(keys, [found[0].T])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_restored_dynamic_cache_gives_the_same_tokens(own_node, connect, dtype):
+    torch.manual_seed(1)
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**SHAPE, num_key_value_heads=2, eos_token_id=None)).to(dtype).eval()
+    prefix, prompt = PrefixCache(connect(own_node), model, "tiny@1", block_tokens=16), torch.randint(99, (1, 48))
+
+    def generate(past):
+        return model.generate(prompt, past_key_values=past, max_new_tokens=20, do_sample=False)
+
+    computed = prefix.restore(prompt)
+    assert computed.get_seq_length() == 0
+    expected = generate(computed)
+    assert prefix.save(expected, computed) == 64
+
+    restored = prefix.restore(prompt)
+    assert restored.get_seq_length() == 32
+    for ours, theirs in zip(restored.layers, computed.layers, strict=True):
+        assert torch.equal(ours.keys, theirs.keys[:, :, :32]) and torch.equal(ours.values, theirs.values[:, :, :32])
+    assert torch.equal(generate(restored), expected)
+    assert prefix.restore(expected).get_seq_length() == 64
+    assert PrefixCache(connect(own_node), model, "tiny@2", block_tokens=16).restore(prompt).get_seq_length() == 0
+
+    clientlib.kill(own_node)
+    assert prefix.restore(prompt).get_seq_length() == prefix.save(expected, computed) == 0
+
+
+def test_sliding_windows_and_batches_are_refused(node, connect):
+    sliding = transformers.MistralForCausalLM(transformers.MistralConfig(**SHAPE, num_key_value_heads=2, sliding_window=8))
+    with pytest.raises(RequestError, match="model_unsupported"):
+        PrefixCache(connect(node), sliding, "sliding")
+    with pytest.raises(RequestError, match="batch_unsupported"):
+        PrefixCache(connect(node), transformers.LlamaForCausalLM(transformers.LlamaConfig(**SHAPE)), "tiny").restore([[1], [2]])
+
+
+def test_the_gpu_paths_views_copy_the_same_bytes_as_the_cpu_paths():
+    """On CPU tensors: streams and pinning need a GPU."""
+    from types import SimpleNamespace
+
+    from ultrakv.vllm._pages import CudaPages, Pages
+
+    # Token-major, with each of the scheduler's 4 pages split into two rows.
+    memory = torch.randn(3, 8, 4, 2, 8).half()
+    tensors = {str(layer): memory[layer].transpose(1, 2) for layer in range(3)}
+    specs = dict.fromkeys(tensors, SimpleNamespace(page_size_bytes=256))
+    on_cpu, on_gpu = memoryview(bytearray(768)), memoryview(bytearray(768))
+    Pages(tensors, specs, 4).copy([1], [on_cpu], None, load=False)
+    pages = CudaPages(tensors, specs, 4)
+    pages._enqueue([1], [on_gpu], load=False)
+    assert on_gpu == on_cpu == memory[:, 2:4].numpy().tobytes()
+    pages._enqueue([3], [on_gpu], load=True)
+    assert torch.equal(memory[:, 6:8], memory[:, 2:4])

@@ -1,0 +1,132 @@
+"""What the scripts and tests of the Python client share. They use the package in this tree, which needs `xxhash`."""
+
+import contextlib
+import json
+import os
+import pathlib
+import random
+import signal
+import socket
+import subprocess
+import sys
+import time
+
+import lib
+import nodes
+
+KIB, MIB = 1 << 10, 1 << 20
+PACKAGE = lib.ROOT / "python"
+sys.path.insert(0, str(PACKAGE))
+# Nodes on few shared cores must not take a busy neighbour for dead.
+PATIENT_CLUSTER = {"heartbeat_ms": 250, "election_ms_min": 800, "election_ms_max": 2000}
+
+
+def binary():
+    """ULTRAKV_BIN, or else a release build. Clears the ULTRAKV_ variables, which a node would take for settings."""
+    variables = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("ULTRAKV_")}
+    return variables.get("ULTRAKV_BIN") or lib.build() / "ultrakv"
+
+
+def start_node(binary, settings=None, **options):
+    return lib.Node(binary, json.dumps(settings or {}), **options)
+
+
+def url(node):
+    return f"http://{node.http}"
+
+
+def address(node):
+    host, port = node.http.rsplit(":", 1)
+    return host, int(port)
+
+
+def chain(count):
+    """New keys."""
+    return [os.urandom(16) for _ in range(count)]
+
+
+def payload(key, size):
+    """Incompressible bytes that depend on the key."""
+    return random.Random(key).randbytes(size)
+
+
+def split(memory, size):
+    view = memoryview(memory)
+    return [view[at : at + size] for at in range(0, len(view), size)]
+
+
+def wait_until(condition, what, seconds=60):
+    """Polls for a state of another process, and returns the condition's value."""
+    deadline = time.monotonic() + seconds
+    while not (value := condition()):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"waited {seconds} s for {what}")
+        time.sleep(0.002)
+    return value
+
+
+def kill(node):
+    node.process.kill()
+    node.process.wait()
+
+
+@contextlib.contextmanager
+def paused(node):
+    """The node accepts connections, through the kernel, but does not run."""
+    node.process.send_signal(signal.SIGSTOP)
+    try:
+        os.waitpid(node.process.pid, os.WUNTRACED)
+        yield
+    finally:
+        node.process.send_signal(signal.SIGCONT)
+
+
+def maps_client_memory(node):
+    return "memfd:ultrakv-buffer" in pathlib.Path(f"/proc/{node.process.pid}/maps").read_text()
+
+
+def peak_resident_bytes(node):
+    lines = pathlib.Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
+    return next(int(line.split()[1]) * KIB for line in lines if line.startswith("VmHWM:"))
+
+
+def certificate(folder):
+    """The files of a self-signed certificate for 127.0.0.1 and of its key. Needs `openssl`."""
+    cert, key = pathlib.Path(folder, "cert.pem"), pathlib.Path(folder, "key.pem")
+    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
+    lib.output("openssl", *request.split(), "-out", cert, "-keyout", key)
+    return str(cert), str(key)
+
+
+@contextlib.contextmanager
+def process(command, port, seconds=60, **options):
+    """Runs a server, from when it listens on the port until the `with` block ends."""
+    server = subprocess.Popen([str(word) for word in command], stdin=subprocess.DEVNULL, start_new_session=True, **options)
+
+    def listens():
+        if server.poll() is not None:
+            raise SystemExit(f"{command[0]} ended with {server.returncode}")
+        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
+            return True
+        time.sleep(0.05)
+        return False
+
+    try:
+        wait_until(listens, f"{command[0]} to listen", seconds)
+        yield server
+    finally:
+        server.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            server.wait(20)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+
+
+@contextlib.contextmanager
+def valkey(program):
+    """Yields the process and the port of a Valkey server without persistence."""
+    (port,) = nodes.free_ports(1)
+    command = [program, "--bind", "127.0.0.1", "--port", port, "--save", "", "--maxmemory-policy", "allkeys-lru"]
+    with process(command, port, stdout=subprocess.DEVNULL) as server:
+        yield server, port

@@ -1,0 +1,44 @@
+"""The peer "files" of tests/show/vllm-prefix: our vLLM connector with a file for each block in place of the cluster."""
+
+import hashlib
+import os
+import pathlib
+from concurrent.futures import ThreadPoolExecutor
+
+from ultrakv.vllm import UltraKVConnector
+
+
+class Files:
+    def __init__(self, folder):
+        self.folder = folder
+        self.pool = ThreadPoolExecutor(8)
+        folder.mkdir(exist_ok=True)
+
+    def lookup(self, keys, timeout):
+        return next((at for at, key in enumerate(keys) if not (self.folder / key.hex()).exists()), len(keys))
+
+    def load(self, keys, buffers):
+        for key, buffer in zip(keys, buffers, strict=False):
+            with open(self.folder / key.hex(), "rb", buffering=0) as file:
+                assert file.readinto(buffer) == len(buffer)
+        return len(buffers)
+
+    def store(self, keys, buffers):
+        for key, buffer in zip(keys, buffers, strict=True):
+            (self.folder / "partial").write_bytes(buffer)
+            (self.folder / "partial").rename(self.folder / key.hex())
+        return len(buffers)
+
+    def lookup_async(self, keys, timeout):
+        return self.pool.submit(self.lookup, keys, timeout)
+
+    def load_async(self, keys, buffers, start, timeout):
+        return self.pool.submit(self.load, keys[start:], buffers)
+
+    def store_async(self, keys, buffers, start, timeout):
+        return self.pool.submit(self.store, keys[start:], buffers)
+
+
+class FilesConnector(UltraKVConnector):
+    def _namespace(self, model):
+        return Files(pathlib.Path(os.environ["BLOCK_FOLDER"], hashlib.sha256(model.encode()).hexdigest()))
