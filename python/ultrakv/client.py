@@ -31,6 +31,11 @@ _TRANSFER_THREADS = 32
 _PENDING_CALLS_MAX = 4096
 # A node gets `response_timeout` again for each so many keys that it locates.
 _KEYS_PER_TIMEOUT = 8192
+# A node serves a connection on one core, so a large transfer through shared memory uses several.
+_STRIPES_MAX = min(os.cpu_count() or 1, 4)
+_STRIPE_BYTES_MIN = 8 << 20
+# Nodes place and order a chain's blocks in runs of this length. Stripes keep them whole.
+_RUN_BLOCKS = 16
 
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
@@ -71,6 +76,19 @@ def _milliseconds(name: str, seconds: float | None) -> bytes:
     if seconds is None:
         return b""
     return b',"%s_ms":%d' % (name.encode(), math.ceil(_seconds(name, seconds) * 1000))
+
+
+def _stripes(blocks: list[Block], count: int) -> list[list[Block]]:
+    """Splits the blocks for one node into at most `count` consecutive parts."""
+    count = min(count, len(blocks) * len(blocks[0].view) // _STRIPE_BYTES_MIN)
+    if count < 2 or _memory.find_regions([blocks[0].view])[0][0] is None:
+        return [blocks]
+    stripes: list[list[Block]] = [[]]
+    for block in blocks:
+        if len(stripes[-1]) * count >= len(blocks) and block.position % _RUN_BLOCKS == 0:
+            stripes.append([])
+        stripes[-1].append(block)
+    return stripes
 
 
 class Client:
@@ -119,6 +137,7 @@ class Client:
             _seconds("response_timeout", response_timeout),
         )
         self._timeout = _seconds("timeout", timeout)
+        self._may_share = transport != "tcp"
         self._located_at = -math.inf
         self._closed = False
         self._create_pools()
@@ -244,7 +263,7 @@ class Client:
         done: bytearray,
         deadline: float,
     ) -> None:
-        """Runs one request for each node, in parallel, and waits for all of them."""
+        """Runs the requests of all nodes in parallel, and waits for all of them."""
 
         def run(member: Member | None, blocks: list[Block]) -> None:
             def resume(connection: Connection) -> None:
@@ -256,7 +275,8 @@ class Client:
 
         if not groups:
             return
-        first, *others = groups.items()
+        count = _STRIPES_MAX // len(groups) if self._may_share else 1
+        first, *others = [(member, stripe) for member, blocks in groups.items() for stripe in _stripes(blocks, count)]
         futures = []
         try:
             for group in others:

@@ -254,3 +254,17 @@ def test_the_example_in_the_book(node):
     names = {}
     exec(section.split("```")[1].removeprefix("python").replace("http://127.0.0.1:7800", clientlib.url(node)), names)
     assert bytes(names["memory"]) == b"a" * 4096 + b"b" * 4096
+
+
+def test_a_large_transfer_on_several_connections_stops_at_a_hole(client, monkeypatch):
+    monkeypatch.setattr("ultrakv.client._STRIPES_MAX", 4)
+    monkeypatch.setattr("ultrakv.client._STRIPE_BYTES_MIN", 1)
+    cache, keys, found = client.namespace("m"), chain(70), split(client.buffer(70 * 16), 16)
+    assert cache.store(keys[:20], keys[:20]) == 20
+    for key, buffer in zip(keys[21:], found[21:], strict=True):
+        buffer[:] = key
+    assert cache.store(keys, found[21:], start=21) == 49
+    found[69][:] = bytes(16)
+    assert cache.load(keys, found) == 20
+    assert cache.store(keys, keys) == cache.load(keys, found) == 70
+    assert found == keys

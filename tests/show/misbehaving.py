@@ -96,7 +96,7 @@ class Raw(contextlib.AbstractContextManager):
 def memfd(size, sealed=True):
     fd = os.memfd_create("offender", os.MFD_ALLOW_SEALING)
     try:
-        os.ftruncate(fd, size)
+        os.posix_fallocate(fd, 0, size)
         if sealed:
             fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
         yield fd
