@@ -42,10 +42,12 @@ class Chain:
     def __init__(self, options: bytes, keys: Sequence[bytes]) -> None:
         """`options` is a JSON object without its closing brace."""
         try:
-            data = b"".join(keys)
+            data, lengths = b"".join(keys), list(map(len, keys))
         except TypeError:
             raise RequestError("key_invalid", "keys must be a list of bytes") from None
-        lengths = list(map(len, keys))
+        # The first pass exhausts an iterator, and the length of an array is not in bytes.
+        if sum(lengths) != len(data):
+            raise RequestError("key_invalid", "keys must be a list of bytes")
         if len(lengths) > KEYS_MAX:
             raise RequestError("chain_too_long", f"a chain has at most {KEYS_MAX} keys")
         if lengths and not 0 < min(lengths) <= max(lengths) <= KEY_BYTES_MAX:

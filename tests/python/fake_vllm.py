@@ -105,7 +105,12 @@ def config(url, geometry, options):
         backend="CPU_ATTN",
         kv_transfer_config=Object(kv_connector_extra_config=extra, kv_load_failure_policy="fail", is_kv_consumer=True, is_kv_producer=True),
         model_config=Object(
-            model="org/model", revision=Object(resolved="1"), hf_config=Object(to_json_string=str), dtype="float32", quantization=None
+            model="org/model",
+            revision=Object(resolved="1"),
+            hf_config=Object(to_json_string=str),
+            dtype="float32",
+            quantization=None,
+            multimodal_config=None,
         ),
         cache_config=Object(block_size=geometry["block_tokens"], cache_dtype="auto", kv_cache_layout="LBHNC"),
         parallel_config=Object(decode_context_parallel_size=1, prefill_context_parallel_size=1),

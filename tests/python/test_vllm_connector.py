@@ -81,10 +81,10 @@ def test_the_recorded_calls_get_the_same_results_and_the_right_pages(binary, mon
     assert seen >= {"concurrency", "preemption", "chunked prefill", "load beside the prefix cache", "failed load"}
 
 
-def new_request(keys, extra_tokens=1):
+def new_request(keys, extra_tokens=1, media=()):
     tokens = 4 * len(keys) + extra_tokens
     counts = {"num_tokens": tokens, "num_prompt_tokens": tokens, "num_computed_tokens": 0, "num_preemptions": 0}
-    return Object(request_id=chain(1)[0].hex(), block_hashes=keys, skip_reading_prefix_cache=False, **counts)
+    return Object(request_id=chain(1)[0].hex(), block_hashes=keys, skip_reading_prefix_cache=False, mm_features=media, **counts)
 
 
 def step(engine, scheduled=None, call=settled):
@@ -102,8 +102,8 @@ def step(engine, scheduled=None, call=settled):
     return failed
 
 
-def compute(engine, keys, replicas=1, first_page=0, **options):
-    request, pages = new_request(keys), list(range(first_page, first_page + len(keys) + 1))
+def compute(engine, keys, replicas=1, first_page=0, media=(), **options):
+    request, pages = new_request(keys, media=media), list(range(first_page, first_page + len(keys) + 1))
     engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(pages), 0)
     for rank, memory in enumerate(engine.memories):
         for page, key in zip(pages, keys, strict=False):
@@ -160,6 +160,45 @@ def test_a_different_engine_shares_no_blocks(node, monkeypatch, section, field, 
         assert (matched(engine, new_request(keys)), matched(other, new_request(keys))) == (8, 0)
 
 
+def changed_model(**fields):
+    return lambda config: vars(config.model_config).update(fields)
+
+
+def media_config(**fields):
+    return Object(**{"mm_processor_cache_gb": 4, "mm_processor_kwargs": None, "video_pruning_rate": None} | fields)
+
+
+@pytest.mark.parametrize(("rope", "shared"), [("longrope", 0), ("default", 8)])
+def test_the_context_length_separates_only_longrope_engines(node, rope, shared):
+    keys, url, hf_config = chain(2), clientlib.url(node), Object(to_json_string=lambda: f'{{"rope_type": "{rope}"}}')
+    short, long = (changed_model(hf_config=hf_config, max_model_len=length) for length in (4096, 8192))
+    with Engine(url, BY_LAYER, change=short) as engine, Engine(url, BY_LAYER, change=long) as other:
+        compute(engine, keys)
+        assert (matched(engine, new_request(keys)), matched(other, new_request(keys))) == (8, shared)
+
+
+@pytest.mark.parametrize("fields", [{"mm_processor_kwargs": {"max_pixels": 1024}}, {"video_pruning_rate": 0.5}])
+def test_engines_that_process_media_differently_share_no_blocks(node, fields):
+    keys, url = chain(2), clientlib.url(node)
+    default, changed = (changed_model(multimodal_config=media) for media in (media_config(), media_config(**fields)))
+    with Engine(url, BY_LAYER, change=default) as engine, Engine(url, BY_LAYER, change=changed) as other:
+        compute(engine, keys)
+        assert (matched(engine, new_request(keys)), matched(other, new_request(keys))) == (8, 0)
+
+
+@pytest.mark.parametrize(("cache_gb", "prefix_caching", "cached"), [(0, False, 0), (4, False, 8), (0, True, 8)])
+def test_media_are_cached_only_when_vllm_hashes_their_contents(node, cache_gb, prefix_caching, cached):
+    def change(config):
+        config.model_config.multimodal_config = media_config(mm_processor_cache_gb=cache_gb)
+        config.cache_config.enable_prefix_caching = prefix_caching
+
+    with Engine(clientlib.url(node), BY_LAYER, change=change) as engine:
+        compute(engine, saved_with_media := chain(2), media=["image"])
+        compute(engine, keys := chain(2))
+        assert matched(engine, new_request(keys)) == 8
+        assert matched(engine, new_request(keys, media=["image"])) == matched(engine, new_request(saved_with_media)) == cached
+
+
 def test_the_last_token_is_left_to_compute(node):
     with Engine(clientlib.url(node), BY_LAYER) as engine:
         compute(engine, keys := chain(3))
@@ -214,11 +253,18 @@ def test_a_dead_node_costs_only_a_recompute(own_node):
         assert not engine.pool.held()
 
 
+def speculate_in_a_pipeline(config):
+    config.speculative_config, config.use_v2_model_runner = Object(method="ngram", model=None), False
+    config.parallel_config.pipeline_parallel_size = 2
+
+
 @pytest.mark.parametrize(
     ("code", "arguments"),
     [
         ("option_invalid", {"geometry": BY_LAYER, "uri": "misspelled"}),
         ("model_unsupported", {"geometry": BY_LAYER, "spec": Object}),
+        ("model_unsupported", {"geometry": BY_LAYER, "change": speculate_in_a_pipeline}),
+        ("model_unsupported", {"geometry": BY_LAYER, "spec": type("RSWASpec", (fake_vllm.FullAttentionSpec,), {"rswa_window": 8})}),
         ("model_unsupported", {"geometry": BY_LAYER | {"strides": [32, 512, 8, 1]}}),
     ],
 )

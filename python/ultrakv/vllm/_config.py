@@ -69,11 +69,24 @@ def layer_specs(config: Any, kv_cache_config: Any) -> dict[str, Any]:
     if len(groups) != 1 or not all(isinstance(spec, FullAttentionSpec) and not spec.non_causal for spec in specs.values()):
         detail = "UltraKVConnector needs one K/V cache group of causal full attention"
         raise RequestError("model_unsupported", detail)
+    # This subclass of full attention replaces a running request's pages with an empty one.
+    if any(hasattr(spec, "rswa_window") for spec in specs.values()):
+        raise RequestError("model_unsupported", "UltraKVConnector does not support reference sliding-window attention")
     parallel = config.parallel_config
     if parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1:
         detail = "UltraKVConnector does not support context parallelism"
         raise RequestError("model_unsupported", detail)
+    # Only the last stage would call `wait_for_save`, so saves would hold their pages forever.
+    if config.speculative_config and parallel.pipeline_parallel_size > 1 and not config.use_v2_model_runner:
+        detail = "UltraKVConnector does not support speculative decoding with pipeline parallelism on model runner V1"
+        raise RequestError("model_unsupported", detail)
     return specs
+
+
+def hashes_cover_media(config: Any) -> bool:
+    """With both of its caches off, vLLM names media by a counter that restarts with it."""
+    media = config.model_config.multimodal_config
+    return not media or bool(media.mm_processor_cache_gb or config.cache_config.enable_prefix_caching)
 
 
 def _revision(model_config: Any) -> Any:
@@ -89,11 +102,16 @@ def model_name(config: Any, options: Options, pages: Any, shard: str) -> str:
     """A name that covers everything but the tokens that determines a page's bytes."""
     model, cache = config.model_config, config.cache_config
     speculative = config.speculative_config
+    media, hf_config = model.multimodal_config, model.hf_config.to_json_string()
     facts = [
         vllm.__version__,
         model.model,
         options.revision or _revision(model),
-        model.hf_config.to_json_string(),
+        hf_config,
+        # LongRoPE chooses its frequencies by the engine's context length.
+        "longrope" in hf_config and model.max_model_len,
+        # A media hash covers the request's processing options, but not the engine's.
+        media and (media.mm_processor_kwargs, media.video_pruning_rate),
         model.dtype,
         model.quantization,
         config.load_config.load_format,

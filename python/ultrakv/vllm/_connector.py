@@ -11,7 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_bac
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 
 from ..client import Namespace
-from ._config import Options, layer_specs, model_name
+from ._config import Options, hashes_cover_media, layer_specs, model_name
 from ._messages import FinishedSaves, Handshake, Step
 from ._pages import pages_of
 from ._scheduler import Scheduler
@@ -41,6 +41,7 @@ class UltraKVConnector(KVConnectorBase_V1):
         self._scheduler = Scheduler(self._block_tokens, self._options.lookup_timeout)
         self._scheduler.loads_enabled = transfer.is_kv_consumer
         self._scheduler.saves_enabled = transfer.is_kv_producer
+        self._scheduler.media_enabled = hashes_cover_media(vllm_config)
 
     @property
     def requires_kv_delivery(self) -> bool:

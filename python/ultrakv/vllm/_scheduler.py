@@ -46,7 +46,7 @@ class Scheduler:
         # One namespace for each distinct shard of the K/V cache.
         self.caches: list[Namespace] = []
         self.workers = 0
-        self.loads_enabled = self.saves_enabled = True
+        self.loads_enabled = self.saves_enabled = self.media_enabled = True
         self.pool: Any = None
         self._requests: dict[str, _RequestState] = {}
         self._saves: dict[int, _Save] = {}
@@ -59,6 +59,9 @@ class Scheduler:
             self._requests[request.request_id] = _RequestState(request)
         return self._requests[request.request_id]
 
+    def _is_cacheable(self, request: Any) -> bool:
+        return bool(self.caches) and (self.media_enabled or not request.mm_features)
+
     def matched_tokens(self, request: Any, local_tokens: int) -> int | None:
         """Cached tokens beyond `local_tokens`, or `None` while the lookup runs."""
         state = self._state(request)
@@ -67,7 +70,7 @@ class Scheduler:
         wanted = (request.num_tokens - 1) // self._block_tokens
         if (
             wanted <= state.local
-            or not (self.loads_enabled and self.caches)
+            or not (self.loads_enabled and self._is_cacheable(request))
             or request.skip_reading_prefix_cache
             # vLLM asks again after a failed load. A retry could fail forever.
             or state.admitted == request.num_preemptions
@@ -134,7 +137,7 @@ class Scheduler:
         A reference keeps the pages from being reused, even if their request finishes
         or is preempted. Saves are skipped while they hold half of all pages.
         """
-        if not (self.saves_enabled and self.caches):
+        if not (self.saves_enabled and self._is_cacheable(state.request)):
             return
         held = {page.block_id for save in self._saves.values() for page in save.pages}
         pages = pages[: state.computed]
