@@ -182,6 +182,8 @@ class Client:
                 raise RequestError("layout_invalid", str(error)) from None
         if not isinstance(model, str) or not isinstance(salt, str | None):
             raise RequestError("option_invalid", "model and salt must be strings")
+        if tokens is not None and not isinstance(tokens, int):
+            raise RequestError("option_invalid", "tokens must be an int")
         options = {"model": model, "layout": None if layout is None else asdict(layout), "salt": salt, "tokens": tokens}
         text = json.dumps({k: v for k, v in options.items() if v is not None})
         return Namespace(self, text.encode()[:-1])
@@ -407,7 +409,7 @@ class Namespace:
     ) -> tuple[Chain, list[Block], float]:
         deadline = self._client._deadline(timeout)
         blocks = _memory.blocks_of(buffers, start, writable=True)
-        if not 0 <= start <= len(keys) - len(blocks):
+        if not 0 <= start <= _length(keys) - len(blocks):
             raise _count_error(keys, blocks, start)
         return Chain(self._options, keys[: start + len(blocks)]), blocks, deadline
 
@@ -416,10 +418,17 @@ class Namespace:
     ) -> tuple[Chain, list[Block], float]:
         deadline = self._client._deadline(timeout)
         blocks = _memory.blocks_of(buffers, start, writable=False)
-        if not 0 <= start == len(keys) - len(blocks):
+        if not 0 <= start == _length(keys) - len(blocks):
             raise _count_error(keys, blocks, start)
         hints = _milliseconds("ttl", ttl) + _milliseconds("next_use", next_use)
         return Chain(self._options + hints, keys), blocks, deadline
+
+
+def _length(keys: Sequence[bytes]) -> int:
+    try:
+        return len(keys)
+    except TypeError:
+        raise RequestError("key_invalid", "keys must be a sequence of bytes") from None
 
 
 def _count_error(keys: Sequence[bytes], blocks: list[Block], start: int) -> RequestError:

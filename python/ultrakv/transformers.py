@@ -40,6 +40,9 @@ class PrefixCache:
         if any(type(layer) is not DynamicLayer for layer in layers):
             detail = "sliding-window and linear layers cannot be cut into blocks"
             raise RequestError("model_unsupported", detail)
+        rope = str(getattr(config, "rope_parameters", None) or getattr(config, "rope_scaling", None))
+        if "'longrope'" in rope or "'dynamic'" in rope:
+            raise RequestError("model_unsupported", "with this RoPE, a prefix's keys depend on the length of the whole sequence")
         heads = config.num_attention_heads
         self.layout = Layout(
             dtype=str(model.dtype).removeprefix("torch."),

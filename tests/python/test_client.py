@@ -149,6 +149,7 @@ def test_a_block_beyond_a_quarter_of_the_budget_is_refused_with_the_limit(binary
         ("key_invalid", lambda cache: cache.lookup(["text"])),
         ("key_invalid", lambda cache: cache.lookup(b"one key")),
         ("key_invalid", lambda cache: cache.lookup(iter(chain(2)))),
+        ("key_invalid", lambda cache: cache.store(iter(chain(1)), [b"a"])),
         ("key_invalid", lambda cache: cache.lookup(np.arange(3))),
         ("key_invalid", lambda cache: cache.lookup([np.arange(3)])),
         ("key_invalid", lambda cache: cache.lookup([b""])),

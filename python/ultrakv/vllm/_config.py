@@ -76,6 +76,9 @@ def layer_specs(config: Any, kv_cache_config: Any) -> dict[str, Any]:
     if parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1:
         detail = "UltraKVConnector does not support context parallelism"
         raise RequestError("model_unsupported", detail)
+    # Each rank would have its own scheduler, and their lookups could end differently.
+    if getattr(parallel, "distributed_executor_backend", None) == "external_launcher":
+        raise RequestError("model_unsupported", "UltraKVConnector does not support the external launcher")
     # Only the last stage would call `wait_for_save`, so saves would hold their pages forever.
     if config.speculative_config and parallel.pipeline_parallel_size > 1 and not config.use_v2_model_runner:
         detail = "UltraKVConnector does not support speculative decoding with pipeline parallelism on model runner V1"
