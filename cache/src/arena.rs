@@ -4,6 +4,8 @@
 //! A page is *used* (lent to a block or a reservation), *resident-free* (nobody's, but the machine still holds memory for
 //! it) or *absent* (a hole). Allocation takes resident-free pages first, since the others cost memory that the budget may
 //! not have, and one range rather than several, since readers can map one without copying.
+//!
+//! Pages may be smaller than those of the operating system. They then become resident and absent in aligned groups.
 
 use std::sync::Arc;
 
@@ -62,6 +64,8 @@ impl Extents {
 #[derive(Debug)]
 pub struct Arena {
     pages: u32,
+    /// Pages that become resident or absent together.
+    group: u32,
     /// Everything unused, resident or not.
     free: Ranges,
     /// The resident part of `free`.
@@ -71,10 +75,16 @@ pub struct Arena {
 impl Arena {
     /// A region of `pages` pages, all absent.
     pub fn new(pages: u32) -> Self {
+        Self::in_groups(pages, 1)
+    }
+
+    /// As [`Arena::new`], for pages of which `group` share one page of the operating system.
+    pub fn in_groups(pages: u32, group: u32) -> Self {
         let mut free = Ranges::default();
         free.insert(PageRange { first: 0, pages });
         Self {
             pages,
+            group: group.max(1),
             free,
             resident_free: Ranges::default(),
         }
@@ -142,28 +152,43 @@ impl Arena {
         }
     }
 
-    /// Picks up to `pages` resident-free pages to become absent, appends their ranges, answers how many they are.
+    /// Picks whole groups of resident-free pages to become absent, until they are `pages` or none is found. Appends their
+    /// ranges, and returns how many pages they are.
     pub fn discard(&mut self, pages: u32, discarded: &mut Vec<PageRange>) -> u32 {
-        let mut rest = pages;
-        while let Some(found) = self.resident_free.longest().filter(|_| rest > 0) {
+        let mut done = 0;
+        while let Some(found) = self.resident_free.longest().filter(|_| done < pages) {
             // The upper end, so that low pages stay resident and are used again.
-            let taken = found.pages.min(rest);
+            let end = found.end() - found.end() % self.group;
+            let wanted = end.saturating_sub(pages - done);
+            let first =
+                (wanted - wanted % self.group).max(found.first.next_multiple_of(self.group));
+            if first >= end {
+                break;
+            }
             let range = PageRange {
-                first: found.end() - taken,
-                pages: taken,
+                first,
+                pages: end - first,
             };
-            self.resident_free.remove(range);
+            done += self.resident_free.remove(range);
             discarded.push(range);
-            rest -= taken;
         }
-        pages - rest
+        done
     }
 
     fn take(&mut self, first: u32, pages: u32) -> PageRange {
         let range = PageRange { first, pages };
         let free = self.free.remove(range);
         debug_assert_eq!(free, pages, "only free pages are taken");
-        self.resident_free.remove(range);
+        if self.resident_free.remove(range) < pages {
+            // The rest of the first and of the last group becomes resident too.
+            let end = range.end().checked_next_multiple_of(self.group);
+            let end = end.map_or(self.pages, |end| end.min(self.pages));
+            for first in (first - first % self.group..first).chain(range.end()..end) {
+                if self.free.contains(first) && !self.resident_free.contains(first) {
+                    self.resident_free.insert(PageRange { first, pages: 1 });
+                }
+            }
+        }
         range
     }
 }

@@ -101,6 +101,7 @@ mod reservation;
 pub mod shard;
 mod slab;
 pub mod time;
+mod tips;
 
 pub use arena::{Arena, Extents, PageRange};
 pub use block::{BlockHeader, HEADER_BYTES, HeaderError};
@@ -128,3 +129,4 @@ pub use policy::{
 pub use quota::{DomainPlace, DomainUse, EntryOwner, Quota};
 pub use shard::{BLOCKS_MAX, EntryTable, Paging, Shard, ShardConfig, ShardStats, Standing};
 pub use time::Now;
+pub use tips::{Tip, Tips};

@@ -16,8 +16,8 @@
 //! admission, touch or inheritance, so the search is amortised O(1) in them.
 //!
 //! # Chains in pieces
-//! A node may hold some runs of a chain and not others. The head of a run then has no parent here; it is treated as a root
-//! whose true depth comes with its [`Facts`]. Nothing else of a policy depends on seeing a whole chain.
+//! A node may hold some runs of a chain and not others. The head of a run is then linked to its nearest ancestor here, if
+//! its writer knows one, and is a root otherwise. Its true depth comes with its [`Facts`]. Nothing else of a policy depends on seeing a whole chain.
 //!
 //! # Adding one
 //! Implement [`Policy`], describe it by a [`Recipe`], and hand `PolicyKind::of(&RECIPE)` to the shard; the book's chapter

@@ -55,7 +55,7 @@ impl Regions {
     }
 
     /// Makes a region for `id`, which has none; `None` when there are 65 535 already.
-    pub(crate) fn open(&mut self, id: ArenaId, pages: u32) -> Option<u16> {
+    pub(crate) fn open(&mut self, id: ArenaId, arena: Arena) -> Option<u16> {
         let place = self
             .slots
             .iter()
@@ -65,7 +65,6 @@ impl Regions {
         if place == self.slots.len() {
             self.slots.push(None);
         }
-        let arena = Arena::new(pages);
         self.slots[place] = Some(Region {
             id,
             arena,
@@ -108,20 +107,25 @@ impl Regions {
         self.change(slot, |arena| arena.free(extents));
     }
 
-    /// Makes up to `pages` resident-free pages absent, wherever they are; calls `discarded` for each range.
+    /// Makes about `pages` resident-free pages absent, as [`Arena::discard`] does, wherever they are; calls `discarded` for each
+    /// range.
     pub(crate) fn discard(&mut self, pages: u64, mut discarded: impl FnMut(ArenaId, PageRange)) {
-        let mut rest = pages;
+        let (mut rest, mut from) = (pages, 0);
         let mut ranges = Vec::new();
         while rest > 0
-            && let Some(slot) = self.resident.first().copied()
+            && let Some(slot) = self.resident.range(from..).next().copied()
         {
             let wanted = u32::try_from(rest).unwrap_or(u32::MAX);
             let done = self
                 .change(slot, |arena| arena.discard(wanted, &mut ranges))
                 .unwrap_or(0);
-            rest -= u64::from(done);
+            rest = rest.saturating_sub(u64::from(done));
             let id = self[slot].id;
             ranges.drain(..).for_each(|range| discarded(id, range));
+            let Some(next) = slot.checked_add(1) else {
+                break;
+            };
+            from = next;
         }
     }
 

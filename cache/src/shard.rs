@@ -168,6 +168,8 @@ pub struct Shard {
     working: orders::WorkingSet,
     /// Blocks with a time to live.
     timed_blocks: u64,
+    /// The block that was stored last, while it is here.
+    newest: Option<BlockId>,
     /// Regions whose purge still goes on.
     purging: u32,
     /// Regions to look at for closing.
@@ -218,6 +220,7 @@ impl Shard {
             quotas: Quotas::default(),
             working: orders::WorkingSet::default(),
             timed_blocks: 0,
+            newest: None,
             purging: 0,
             retired: Vec::new(),
             sweep_at: 0,
@@ -353,6 +356,7 @@ impl Shard {
         effects.append(&mut self.changes);
         self.close_retired(effects);
         self.discard_excess(effects);
+        effects.append(&mut self.changes);
         let over = |used: u64, max: u64, watermark: u16| used.saturating_sub(part(max, watermark));
         let Budget {
             bytes_max,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::key::{self, Meaning, PRESETS};
 use crate::preset;
 use crate::problem::{ConfigError, Origin, Problem, Warning};
-use crate::settings::{Settings, Strategy};
+use crate::settings::Settings;
 use crate::source::{Given, Heard, Layer, Named, Place, Target};
 use crate::value::Value;
 
@@ -295,10 +295,6 @@ fn warning(given: &Given, code: &'static str, message: String, hint: Option<Stri
 /// The documented bound below which `max_tokens` is warned about.
 const TOKENS_USEFUL_MIN: u64 = 512;
 
-/// The page of the strategy `paged`: a block that is no multiple of a page wastes an eighth of a default page on the mean, where
-/// arenas can bear four times as many pages.
-pub(crate) const PAGED_PAGE_BYTES: u32 = 16 << 10;
-
 /// Settings that nobody typed follow those that somebody did.
 fn derive(loaded: &mut Loaded) {
     let cache = &mut loaded.settings.cache;
@@ -306,17 +302,6 @@ fn derive(loaded: &mut Loaded) {
     if !typed("cache.watermark_low") && cache.watermark_low >= cache.watermark_high {
         // Eviction that stops ten points below where it starts frees a batch, not a block at a time.
         cache.watermark_low = (cache.watermark_high - 0.1).max(0.0);
-    }
-    let own = loaded
-        .settings
-        .services
-        .values()
-        .filter_map(|service| service.strategy);
-    let is_paged = own
-        .chain([cache.strategy])
-        .any(|strategy| strategy == Strategy::Paged);
-    if !typed("cache.page_bytes") && is_paged {
-        cache.page_bytes = PAGED_PAGE_BYTES;
     }
     if !typed("cache.entry_bytes_max") {
         cache.entry_bytes_max = cache.entry_bytes_max.min(cache.bytes_max / 8);

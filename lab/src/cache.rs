@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use ultrakv_cache::policy::{price, victim_sparing};
 use ultrakv_cache::{
     BlockAddress, BlockId, BlockKey, Facts, Forest, Inserted, Newcomer, Now, Policy, PolicyKind,
-    Rank, Setup, begins_run,
+    Rank, Setup, Tip, begins_run,
 };
 
 use crate::trace::{Request, Trace};
@@ -159,9 +159,12 @@ impl Cache {
                 }
             }
         }
-        for (depth, address) in chain.iter().enumerate().skip(found.len()) {
-            let parent = depth.checked_sub(1).and_then(|before| chain.get(before));
-            let is_there = self.bring(trace, address, parent.map(|parent| &parent.key), depth);
+        let mut tip = Tip::default();
+        for (depth, address) in chain.iter().enumerate() {
+            let at = self.place(address);
+            let is_there = depth < found.len()
+                || self.bring(trace, address, tip.ancestor(&at).as_ref(), depth);
+            tip.push(address.key, Some(at));
             // One shard knows by itself that nothing leads to the rest; of several, the writer has to.
             if !is_there && self.shards.len() > 1 {
                 break;

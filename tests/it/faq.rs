@@ -102,7 +102,7 @@ fn both_languages_answer_every_question_with_the_same_commands() {
 
 #[test]
 fn every_command_and_snippet_of_the_faq_does_what_it_shows() {
-    let packages = "import flit_core, pytest, pytest_asyncio";
+    let packages = "import hatchling, pytest, pytest_asyncio";
     let peers = [
         peer("python", &["-c", packages]),
         peer("curl", &["--version"]),

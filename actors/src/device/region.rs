@@ -1,4 +1,4 @@
-//! One arena's memory with a count of who uses each page at the moment.
+//! One arena's memory with a count of who uses each extent at the moment.
 //!
 //! The pure cache decides what lies where and promises that a leased page is never reused. The
 //! counts here check that promise at the moment it matters, keep bytes valid for readers that
@@ -10,11 +10,12 @@
 //!   shard is dead    `retire`: unclaimed pages are given back at once, claimed ones at their drop
 //! ```
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::{Memory, TierError};
 
@@ -29,31 +30,36 @@ pub(crate) type Pages = Box<[Range<u32>]>;
 pub(crate) struct Region {
     memory: Arc<dyn Memory>,
     page_bytes: u32,
-    /// One count a page: four bytes beside, by default, 65 536.
-    claims: Box<[AtomicU32]>,
-    claimed_pages: AtomicU64,
-    retired: AtomicBool,
+    claims: Mutex<Claims>,
+}
+
+#[derive(Debug, Default)]
+struct Claims {
+    /// The claimed extents by their first page: their end, and how many readers they have or [`WRITER`]. They do not overlap.
+    extents: BTreeMap<u32, (u32, u32)>,
+    pages: u64,
+    is_retired: bool,
+}
+
+impl Claims {
+    fn overlaps(&self, pages: &Range<u32>) -> bool {
+        let before = self.extents.range(..pages.end).next_back();
+        before.is_some_and(|(_, (end, _))| pages.start < *end)
+    }
 }
 
 impl Region {
     pub(crate) fn new(memory: Arc<dyn Memory>, page_bytes: u32) -> Self {
-        let pages = memory.size_bytes() / u64::from(page_bytes);
-        let pages = usize::try_from(pages).unwrap_or(usize::MAX);
-        let claims = std::iter::repeat_with(|| AtomicU32::new(0))
-            .take(pages)
-            .collect();
         Self {
             memory,
             page_bytes,
-            claims,
-            claimed_pages: AtomicU64::new(0),
-            retired: AtomicBool::new(false),
+            claims: Mutex::default(),
         }
     }
 
-    /// Bytes that somebody reads or writes at this moment.
+    /// Bytes that are being read or written.
     pub(crate) fn claimed_bytes(&self) -> u64 {
-        self.claimed_pages.load(Ordering::SeqCst) * u64::from(self.page_bytes)
+        self.claims.lock().pages * u64::from(self.page_bytes)
     }
 
     /// The room the memory really takes up.
@@ -67,33 +73,24 @@ impl Region {
     /// When one of them is claimed: the cache broke its promise, and going on would show a reader
     /// zeros. The supervisor restarts the shard empty.
     pub(crate) fn discard(&self, pages: Range<u32>) -> Result<(), TierError> {
-        for page in pages.clone() {
-            let claims = self.count(page).load(Ordering::SeqCst);
-            assert!(claims == 0, "page {page} is discarded while claimed");
-        }
+        let is_claimed = self.claims.lock().overlaps(&pages);
+        assert!(!is_claimed, "pages {pages:?} are discarded while claimed");
         self.discard_unchecked(pages)
     }
 
     /// Ends the arena: nothing new will be claimed, and pages go as soon as nobody uses them.
     pub(crate) fn retire(&self) {
-        self.retired.store(true, Ordering::SeqCst);
-        let mut free: Option<Range<u32>> = None;
-        for (page, claims) in (0_u32..).zip(&self.claims) {
-            let unclaimed = claims.load(Ordering::SeqCst) == 0;
-            match &mut free {
-                Some(run) if unclaimed => run.end = page + 1,
-                Some(run) => {
-                    let run = std::mem::take(run);
-                    free = None;
-                    self.discard_logged(run);
-                }
-                None if unclaimed => free = Some(page..page + 1),
-                None => {}
-            }
+        let mut claims = self.claims.lock();
+        claims.is_retired = true;
+        let claimed = claims.extents.clone();
+        drop(claims);
+        let mut from = 0;
+        for (first, (end, _)) in claimed {
+            self.discard_logged(from..first);
+            from = end;
         }
-        if let Some(run) = free {
-            self.discard_logged(run);
-        }
+        let pages = self.memory.size_bytes() / u64::from(self.page_bytes);
+        self.discard_logged(from..u32::try_from(pages).unwrap_or(u32::MAX));
     }
 
     fn discard_logged(&self, pages: Range<u32>) {
@@ -116,16 +113,6 @@ impl Region {
             u64::from(count) * page_bytes,
         )
     }
-
-    /// The count of one page.
-    ///
-    /// # Panics
-    /// When there is no such page: the cache handed out an extent outside its arena.
-    fn count(&self, page: u32) -> &AtomicU32 {
-        let index = usize::try_from(page).unwrap_or(usize::MAX);
-        let count = self.claims.get(index);
-        count.unwrap_or_else(|| unreachable!("page {page} is not in an arena of this size"))
-    }
 }
 
 /// The right to use some pages until it is dropped.
@@ -142,21 +129,7 @@ impl Claim {
     /// # Panics
     /// When somebody writes to one of them: the cache showed a block that was not committed.
     pub(crate) fn read(region: &Arc<Region>, pages: Pages) -> Self {
-        for page in pages.iter().cloned().flatten() {
-            let before = region.count(page).fetch_add(1, Ordering::SeqCst);
-            assert!(
-                before < WRITER - 1,
-                "page {page} is read while it is written"
-            );
-            if before == 0 {
-                region.claimed_pages.fetch_add(1, Ordering::SeqCst);
-            }
-        }
-        Self {
-            region: Arc::clone(region),
-            pages,
-            exclusive: false,
-        }
+        Self::new(region, pages, false)
     }
 
     /// Claims pages for writing, alone.
@@ -164,18 +137,36 @@ impl Claim {
     /// # Panics
     /// When anybody uses one of them: the cache reused a leased page.
     pub(crate) fn write(region: &Arc<Region>, pages: Pages) -> Self {
-        for page in pages.iter().cloned().flatten() {
-            let claimed =
-                region
-                    .count(page)
-                    .compare_exchange(0, WRITER, Ordering::SeqCst, Ordering::SeqCst);
-            assert!(claimed.is_ok(), "page {page} is reused while claimed");
-            region.claimed_pages.fetch_add(1, Ordering::SeqCst);
+        Self::new(region, pages, true)
+    }
+
+    fn new(region: &Arc<Region>, pages: Pages, exclusive: bool) -> Self {
+        let mut claims = region.claims.lock();
+        for extent in &pages {
+            if let Some((end, readers)) =
+                claims.extents.get_mut(&extent.start).filter(|_| !exclusive)
+            {
+                assert!(
+                    *end == extent.end && *readers < WRITER - 1,
+                    "pages {extent:?} are read while written"
+                );
+                *readers += 1;
+            } else {
+                assert!(
+                    !claims.overlaps(extent),
+                    "pages {extent:?} are reused while claimed"
+                );
+                claims.extents.insert(
+                    extent.start,
+                    (extent.end, if exclusive { WRITER } else { 1 }),
+                );
+                claims.pages += u64::from(extent.end - extent.start);
+            }
         }
         Self {
             region: Arc::clone(region),
             pages,
-            exclusive: true,
+            exclusive,
         }
     }
 
@@ -230,21 +221,20 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        for page in self.pages.iter().cloned().flatten() {
-            let count = self.region.count(page);
-            let last = if self.exclusive {
-                count.store(0, Ordering::SeqCst);
-                true
-            } else {
-                count.fetch_sub(1, Ordering::SeqCst) == 1
-            };
-            if !last {
+        for extent in &self.pages {
+            let mut claims = self.region.claims.lock();
+            if let Some((_, readers @ 2..)) = claims.extents.get_mut(&extent.start)
+                && !self.exclusive
+            {
+                *readers -= 1;
                 continue;
             }
-            self.region.claimed_pages.fetch_sub(1, Ordering::SeqCst);
-            // Either `retire` sees this page's zero, or this sees `retired`; both is harmless.
-            if self.region.retired.load(Ordering::SeqCst) {
-                self.region.discard_logged(page..page + 1);
+            claims.extents.remove(&extent.start);
+            claims.pages -= u64::from(extent.end - extent.start);
+            let is_retired = claims.is_retired;
+            drop(claims);
+            if is_retired {
+                self.region.discard_logged(extent.clone());
             }
         }
     }

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use metrics::{Histogram, histogram};
-use ultrakv_cache::{ArenaId, BlockAddress};
+use parking_lot::Mutex;
+use ultrakv_cache::{ArenaId, BlockAddress, Tips};
 
 pub use budget::BudgetError;
 pub(crate) use budget::NodeLimits;
@@ -52,6 +53,8 @@ struct Inner {
     guests: Arc<OnceLock<Arc<dyn GuestFactory>>>,
     prefetch: PrefetchHandle,
     seconds: Seconds,
+    /// The chains that are being written, by shard.
+    tips: Mutex<Tips<usize>>,
 }
 
 /// Time from call to answer, by operation.
@@ -92,6 +95,7 @@ impl CacheHandle {
                 guests,
                 prefetch,
                 seconds,
+                tips: Mutex::default(),
             }),
         }
     }

@@ -7,13 +7,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ultrakv_cache::{
-    BlockAddress, BlockHeader, BlockKey, Pin, PutRefusal, ReserveBlock, Retain, Term,
+    BlockAddress, BlockHeader, BlockKey, Pin, PutRefusal, ReserveBlock, Retain, Term, Tip,
 };
 
 use super::{BlockWriter, CacheHandle};
 use crate::clock::Deadline;
 use crate::shard::{Reserved, ShardMsg};
 use crate::{Domain, RequestError};
+
+/// How far back a continued chain is searched for ancestors: 64 runs or more.
+const ANCESTORS_LOOKED_AT: usize = 1_024;
 
 /// A block to store.
 #[derive(Clone, Debug)]
@@ -122,10 +125,12 @@ impl CacheHandle {
         let watch = shard.clock.stopwatch();
         let permit = shard.gate.enter_with(put.header.payload_bytes)?;
         let loan = self.borrow_for(shard, put, deadline).await?;
+        let tip = self.inner.tips.lock().take(put.parent);
+        let ancestor = tip.ancestor(&shard.index);
         let block = ReserveBlock {
             key: put.address.key,
             run: put.address.run,
-            parent: put.parent,
+            parent: ancestor.or(put.parent),
             depth: put.depth,
             arena: domain.arena,
             header: put.header,
@@ -137,21 +142,79 @@ impl CacheHandle {
             // The guard ends it, whatever happens here.
             term: Term::Held,
         };
-        let reserved = shard.ask(&permit, Box::new(block), deadline, ShardMsg::Reserve);
-        let reserved = reserved.await?;
+        let question = (Box::new(block), ancestor.is_some() && put.pin == Pin::None);
+        let reserved = shard
+            .ask(&permit, question, deadline, ShardMsg::Reserve)
+            .await?;
+        let link = Link {
+            cache: self.clone(),
+            tip,
+            key: put.address.key,
+            shard: shard.index,
+        };
         match reserved {
             Reserved::Pages(reservation) => {
                 let mut writer = BlockWriter::new(Arc::clone(shard), reservation, permit, put);
                 writer.timer = Some((watch, self.inner.seconds.put.clone()));
                 writer.loan = loan;
+                writer.link = Some(link);
                 Ok(Admission::Pages(Box::new(writer)))
             }
-            Reserved::Known => Ok(Admission::Settled(Stored::Known)),
+            Reserved::Known => {
+                link.settle(true);
+                Ok(Admission::Settled(Stored::Known))
+            }
             Reserved::NotAdmitted => {
+                link.settle(false);
                 shard.not_admitted.increment();
                 Ok(Admission::Settled(Stored::NotAdmitted))
             }
-            Reserved::Refused(why) => Err(why.into()),
+            Reserved::Refused(why) => {
+                // The writer may try again.
+                if let Some(parent) = put.parent {
+                    self.inner.tips.lock().insert(parent, link.tip);
+                }
+                Err(why.into())
+            }
         }
+    }
+
+    /// Prepares for the block after `prefix`, so that it and its successors are linked to the blocks of the prefix that are here.
+    ///
+    /// # Errors
+    /// When no answer came.
+    pub async fn continue_after(
+        &self,
+        prefix: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<(), RequestError> {
+        let Some(last) = prefix.last() else {
+            return Ok(());
+        };
+        let (_, near) = prefix.split_at(prefix.len().saturating_sub(ANCESTORS_LOOKED_AT));
+        let mut tip = Tip::default();
+        for (address, is_here) in near.iter().zip(self.contains(near, deadline).await?) {
+            if is_here {
+                tip.push(address.key, Some(self.inner.placement.run(&address.run)));
+            }
+        }
+        self.inner.tips.lock().insert(last.key, tip);
+        Ok(())
+    }
+}
+
+/// A block's place in its chain, until it is known whether the block is stored.
+#[derive(Debug)]
+pub(super) struct Link {
+    cache: CacheHandle,
+    tip: Tip<usize>,
+    key: BlockKey,
+    shard: usize,
+}
+
+impl Link {
+    pub(super) fn settle(mut self, is_stored: bool) {
+        self.tip.push(self.key, is_stored.then_some(self.shard));
+        self.cache.inner.tips.lock().insert(self.key, self.tip);
     }
 }

@@ -10,6 +10,7 @@ use ultrakv_cache::{Checksum, PutRefusal};
 
 use super::gate::Permit;
 use super::oversize::LoanInUse;
+use super::put::Link;
 use super::{BlockPut, PutError, Stored};
 use crate::clock::{Deadline, Stopwatch};
 use crate::device::TierError;
@@ -26,6 +27,7 @@ pub struct BlockWriter {
     payload_bytes: u64,
     pub(super) timer: Option<(Stopwatch, Histogram)>,
     pub(super) loan: Option<LoanInUse>,
+    pub(super) link: Option<Link>,
 }
 
 impl BlockWriter {
@@ -44,6 +46,7 @@ impl BlockWriter {
             payload_bytes: put.header.payload_bytes,
             timer: None,
             loan: None,
+            link: None,
         }
     }
 
@@ -100,6 +103,9 @@ impl BlockWriter {
         let committed = self.shard.answer(&life, answer, deadline).await?;
         if let Some((watch, seconds)) = self.timer {
             seconds.record(watch.elapsed());
+        }
+        if let Some(link) = self.link {
+            link.settle(!matches!(committed, Committed::Refused(_)));
         }
         match committed {
             Committed::Stored => Ok(Stored::Copies(1)),

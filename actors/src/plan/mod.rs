@@ -30,11 +30,14 @@ const PIN_SHARE_DIVISOR: u64 = 2;
 /// Blocks that a shard's tables may describe: 16 Mi, at most 2 GiB of them.
 const BLOCKS_MAX: u64 = 1 << 24;
 
+/// Budget for each block that the tables may describe, where pages are smaller: the tables lie outside the budget.
+const BLOCK_SHARE_BYTES_MIN: u32 = 4 << 10;
+
 /// The longest lease by time when nobody says otherwise: a minute.
 const LEASE_MS_MAX: u32 = 60_000;
 
-/// How many times the bytes that a node began with its budget may have later. Arenas have one size for as long as they live, of
-/// which nothing is paid for but four bytes a page.
+/// How many times the bytes that a node began with its budget may have later. Arenas have one size for as long as they live, which
+/// costs only address space.
 pub const GROWTH_MAX: u64 = 2;
 
 /// The largest block that a node stores if its budget is at least four times that.
@@ -290,7 +293,8 @@ pub(crate) fn budgets(node: &Budget, weights: &[u32], page_bytes: u32) -> Vec<Bu
     let tokens = node.tokens_max.map(|tokens| split(tokens, weights));
     let part = |parts: &[u64], index: usize| parts.get(index).copied().unwrap_or(0);
     let budget = |(index, bytes_max): (usize, u64)| {
-        let blocks_max = (bytes_max / u64::from(page_bytes.max(1))).clamp(1, BLOCKS_MAX);
+        let blocks_max =
+            (bytes_max / u64::from(page_bytes.max(BLOCK_SHARE_BYTES_MIN))).clamp(1, BLOCKS_MAX);
         Budget {
             bytes_max,
             tokens_max: tokens.as_deref().map(|tokens| part(tokens, index)),

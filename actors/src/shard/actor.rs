@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
-use ultrakv_cache::{BlockKey, Effect, Event, Leeway, Lent, ReservationId, Shrink, Term, Ticket};
+use ultrakv_cache::{
+    BlockKey, Effect, Event, Leeway, Lent, ReservationId, ReserveBlock, Shrink, Term, Ticket,
+};
 
 use super::budget::Excess;
 use super::lease::{LentBlock, Reservation};
@@ -69,8 +71,10 @@ impl Actor for ShardActor {
                 answer(state, ask, |state, key| state.shard.explain(&key));
             }
             ShardMsg::Policy(ask) => answer(state, ask, |state, next_max| state.policy(next_max)),
-            ShardMsg::Reserve(ask) => answer(state, ask, |state, block| {
-                if state.link.arenas.is_open(block.arena) {
+            ShardMsg::Reserve(ask) => answer(state, ask, |state, (block, needs_parent)| {
+                if state.link.arenas.is_open(block.arena)
+                    && !(needs_parent && is_cut_off(state, &block))
+                {
                     reserve(state, |ticket| Event::Reserve { ticket, block })
                 } else {
                     Reserved::NotAdmitted
@@ -235,6 +239,14 @@ fn remove(state: &mut ShardState, keys: Vec<BlockKey>) -> u32 {
         Effect::Removed { blocks, .. } => blocks,
         other => not_an_answer(&other),
     }
+}
+
+/// Whether a new block's ancestor is gone, and room is short enough that the block would push out useful ones.
+fn is_cut_off(state: &ShardState, block: &ReserveBlock) -> bool {
+    let now = state.link.port.clock.now();
+    let mut keys = block.parent.iter().chain([&block.key]);
+    !keys.any(|key| state.shard.contains(key, now))
+        && !Excess::above(&state.shard.stats().usage, &state.budget, 500).is_none()
 }
 
 fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reserved {

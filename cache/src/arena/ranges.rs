@@ -31,6 +31,15 @@ impl Ranges {
         Some(PageRange { first, pages })
     }
 
+    /// Whether a page is in the set.
+    pub(crate) fn contains(&self, page: u32) -> bool {
+        let page = PageRange {
+            first: page,
+            pages: 1,
+        };
+        self.last_overlapping(page).is_some()
+    }
+
     /// The longest range.
     pub(crate) fn longest(&self) -> Option<PageRange> {
         let (pages, first) = *self.by_length.last()?;

@@ -127,3 +127,35 @@ fn cuts_a_block_only_when_no_range_is_long_enough() {
         .for_each(|extents| arena.free(extents));
     assert_eq!(arena.allocate(12).unwrap().as_slice().len(), 1);
 }
+
+proptest! {
+    #[test]
+    fn small_pages_are_counted_as_resident_exactly_when_their_group_is(
+        steps in prop::collection::vec((0_u8..3, 1_u32..12), 0..80),
+    ) {
+        let mut arena = Arena::in_groups(64, 4);
+        let (mut taken, mut resident) = (Vec::new(), [false; 16]);
+        let groups = |range: &PageRange| usize::try_from(range.first / 4).unwrap()..usize::try_from(range.end().div_ceil(4)).unwrap();
+        for (step, number) in steps {
+            match step {
+                0 => if let Some(extents) = arena.allocate(number) {
+                    extents.as_slice().iter().for_each(|range| resident[groups(range)].fill(true));
+                    taken.push(extents);
+                },
+                1 if !taken.is_empty() => arena.free(&taken.remove(usize::try_from(number).unwrap() % taken.len())),
+                _ => {
+                    let mut ranges = Vec::new();
+                    arena.discard(number, &mut ranges);
+                    for range in &ranges {
+                        prop_assert_eq!((range.first % 4, range.pages % 4), (0, 0));
+                        resident[groups(range)].fill(false);
+                    }
+                }
+            }
+            let mut used = taken.iter().flat_map(Extents::as_slice).flat_map(groups);
+            prop_assert!(used.all(|group| resident[group]));
+            let pages: u32 = resident.iter().map(|is_resident| 4 * u32::from(*is_resident)).sum();
+            prop_assert_eq!(arena.used_pages() + arena.resident_free_pages(), pages);
+        }
+    }
+}

@@ -431,7 +431,8 @@ impl Policy for Adaptive {
     fn admit(&mut self, forest: &Forest, id: BlockId, facts: &Facts) {
         let parent = forest.parent(id);
         let depth = usize::try_from(facts.depth).unwrap_or(0);
-        self.spread_left = if parent.is_none() && depth > 0 && begins_run(depth) {
+        let next_depth = |BlockId(id)| usize::from(self.records[id].life().depth()) + 1;
+        self.spread_left = if parent.map_or(0, next_depth) < depth && begins_run(depth) {
             SPREAD_BLOCKS
         } else {
             self.spread_left.saturating_sub(1)

@@ -112,7 +112,10 @@ impl Shard {
                 more = true;
                 break;
             }
-            let victim = self.victim(None, None);
+            // The newest block may be the end of a chain that is still being written, whose rest would be lost with it.
+            let victim = self
+                .victim(None, self.newest)
+                .or_else(|| self.victim(None, None));
             // Smaller blocks cover as many tokens.
             if let Some(victim) = victim.filter(|_| tokens >= goal.tokens) {
                 shrinkable = self.lend_to_shrink(victim, shrink.blocks_max);
@@ -142,6 +145,7 @@ impl Shard {
 
     /// Takes a block out of every table. Its history goes to its parent; its pages are free now, or with the last lease.
     pub(super) fn drop_block(&mut self, id: BlockId, is_evicted: bool) {
+        self.newest.take_if(|newest| *newest == id);
         let record = self.table.records[id.0];
         let extents = self.table.extents(id, self.config.page_bytes);
         let heir = self.forest.parent(id);
@@ -213,17 +217,23 @@ impl Shard {
         bytes
     }
 
-    /// Makes pages absent until used and resident pages together fit the budget. There always are enough: what exceeds it
-    /// is resident and free, since what is used does not.
+    /// Makes pages absent until used and resident pages together fit the budget. What exceeds it is resident and free. Where
+    /// that shares the operating system's pages with blocks, some of the blocks go.
     pub(super) fn discard_excess(&mut self, effects: &mut Vec<Effect>) {
-        let held = self.usage.bytes.saturating_add(self.resident_free_bytes());
-        let excess = held.saturating_sub(self.budget.bytes_max);
-        if excess > 0 {
-            let pages = self.pages(excess);
+        while self.excess_bytes() > 0 {
+            let pages = self.pages(self.excess_bytes());
             self.regions.discard(pages, |arena, pages| {
                 effects.push(Effect::Discard { arena, pages })
             });
+            if self.excess_bytes() == 0 || self.evict_block(None).is_none() {
+                break;
+            }
         }
+    }
+
+    fn excess_bytes(&self) -> u64 {
+        let held = self.usage.bytes.saturating_add(self.resident_free_bytes());
+        held.saturating_sub(self.budget.bytes_max)
     }
 
     /// Closes those retired regions of which nothing is left.

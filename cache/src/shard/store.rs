@@ -1,6 +1,7 @@
 //! Responsible for blocks on their way in: reservation, commit, abort. It must never know who fills the pages.
 
 use super::Shard;
+use crate::arena::Arena;
 use crate::effect::{Effect, PutRefusal};
 use crate::event::{ArenaId, Pin, ReservationId, ReserveBlock, Ticket};
 use crate::forest::{BlockId, Inserted};
@@ -14,6 +15,9 @@ use crate::time::Now;
 
 /// Blocks evicted at most to empty an arena when a new domain needs one and all are taken.
 const REGION_VICTIMS_MAX: u32 = 256;
+
+/// The unit in which the operating system gives and takes memory.
+const SYSTEM_PAGE_BYTES: u32 = 4 << 10;
 
 /// Why a block gets no pages.
 pub(super) enum Denied {
@@ -122,7 +126,10 @@ impl Shard {
     fn facts(&self, block: &ReserveBlock, parent: Option<BlockId>) -> Facts {
         let ReserveBlock { header, depth, .. } = block;
         let depth = parent.map_or(*depth, |id| {
-            u32::from(self.forest.depth(id)).saturating_add(1)
+            // The block that it is linked to can be an earlier ancestor.
+            u32::from(self.forest.depth(id))
+                .saturating_add(1)
+                .max(*depth)
         });
         let tokens_before = u64::from(depth) * u64::from(header.tokens);
         Facts {
@@ -208,9 +215,12 @@ impl Shard {
         if self.regions.len() >= usize::from(self.config.arenas_max) {
             return Err(PutRefusal::NoRoom.into());
         }
-        let pages = self.region_pages();
+        let arena = Arena::in_groups(
+            self.region_pages(),
+            SYSTEM_PAGE_BYTES / self.config.page_bytes,
+        );
         self.regions
-            .open(id, pages)
+            .open(id, arena)
             .ok_or(Denied::Refused(PutRefusal::NoRoom))
     }
 
@@ -283,10 +293,9 @@ impl Shard {
         let facts = self.facts(block, parent);
         let (Inserted::New(id) | Inserted::Known(id)) =
             self.forest.insert(&block.key, parent_key.as_ref());
-        if parent.is_none() {
-            let depth = u16::try_from(facts.depth).unwrap_or(u16::MAX);
-            self.forest.set_depth(id, depth);
-        }
+        self.forest
+            .set_depth(id, u16::try_from(facts.depth).unwrap_or(u16::MAX));
+        self.newest = Some(id);
         let new = NewRecord {
             header: &block.header,
             extents,
@@ -323,8 +332,9 @@ impl Shard {
         let record = &self.table.records[id.0];
         if let Some(parent) = self.parent_for(block.parent.as_ref(), record.arena, record.expires())
         {
-            let parent = *self.forest.key(parent);
+            let (parent, depth) = (*self.forest.key(parent), self.forest.depth(id));
             self.forest.insert(&block.key, Some(&parent));
+            self.forest.set_depth(id, depth.max(self.forest.depth(id)));
         }
     }
 

@@ -339,9 +339,13 @@ impl Sum {
         }
     }
 
-    /// Whether what failed elsewhere may do here: not where the block itself, or the wish, is at fault.
+    /// Whether what failed elsewhere may do here: not where the block or its pin is at fault, nor where a policy
+    /// declined it, since it would push out better blocks here too.
     fn may_stay_here(&self) -> bool {
-        !matches!(self.failure, Some(Code::Malformed | Code::PinQuota))
+        !matches!(
+            self.failure,
+            Some(Code::Malformed | Code::PinQuota | Code::NotAdmitted)
+        )
     }
 
     fn into_outcome(self) -> Result<Stored, PutError> {

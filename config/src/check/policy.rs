@@ -5,8 +5,11 @@ use super::problem;
 use crate::key::SERVICES_SECTION;
 use crate::problem::{Origin, Problem};
 use crate::settings::Strategy;
-use crate::settle::{Loaded, PAGED_PAGE_BYTES};
+use crate::settle::Loaded;
 use crate::suggest::closest;
+
+/// The largest page that the strategy `paged` accepts.
+const PAGED_PAGE_BYTES: u32 = 16 << 10;
 
 /// An unknown policy, and services that ask for pages of another size.
 pub(super) fn check(loaded: &Loaded, policies: &[&'static str], problems: &mut Vec<Problem>) {

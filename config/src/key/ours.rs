@@ -192,10 +192,10 @@ pub(super) const KEYS: &[Key] = &[
     ),
     bytes!(
         "cache.page_bytes",
-        4 << 10,
+        1 << 10,
         16 << 20,
         cache.page_bytes,
-        "The unit in which arenas give room; a power of two."
+        "The unit in which blocks take memory; a power of two. If the system's pages are larger than 4KiB, use their size."
     ),
     setting!(
         "cache.watermark_high",

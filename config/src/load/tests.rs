@@ -210,8 +210,8 @@ fn a_target_has_an_address_and_a_model_has_servers_that_are_targets() {
 #[test]
 fn paged_is_in_small_pages_unless_somebody_says_how_large() {
     let page = |yaml: &str| meant(yaml).cache.page_bytes;
-    assert_eq!(page("cache: {strategy: adaptive}"), 64 << 10);
-    assert_eq!(page("cache: {strategy: paged}"), 16 << 10);
+    assert_eq!(page("cache: {strategy: adaptive}"), 1 << 10);
+    assert_eq!(page("cache: {strategy: paged}"), 1 << 10);
     assert_eq!(page("cache: {strategy: paged, page_bytes: 4KiB}"), 4 << 10);
 }
 

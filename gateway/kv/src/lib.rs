@@ -8,8 +8,10 @@ mod upload;
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use ultrakv_actors::clock::Clock;
-use ultrakv_cluster::ClusterHandle;
+use ultrakv_cache::Tips;
+use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_config::Settings;
 use utoipa_axum::router::OpenApiRouter;
 
@@ -28,6 +30,8 @@ pub struct KvState {
     clock: Clock,
     leases: HeldLeases,
     pools: Pools,
+    /// The chains of named blocks that are being written, by node.
+    tips: Arc<Mutex<Tips<NodeId>>>,
     local_socket: Option<Arc<str>>,
 }
 
@@ -43,6 +47,7 @@ impl KvState {
         Self {
             leases: HeldLeases::new(clock.clone()),
             pools: Pools::new(cluster.cache().bytes_max()),
+            tips: Arc::default(),
             local_socket: local_socket.map(Arc::from),
             cluster,
             settings,

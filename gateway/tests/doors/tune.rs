@@ -97,7 +97,9 @@ async fn the_order_of_eviction_changes_and_every_block_stays() {
 
 #[tokio::test]
 async fn a_services_strategy_is_ordered_and_given_back() {
-    let house = House::open(settings()).await;
+    let mut settings = settings();
+    settings.cache.page_bytes = 64 << 10;
+    let house = House::open(settings).await;
     let path = "/v1/services/left/strategy";
     let (_, told) = json(house.admin(Method::GET, path)).await;
     assert_eq!(
@@ -239,6 +241,7 @@ async fn a_service_is_evicted_in_the_order_of_its_own_strategy() {
 async fn how_blocks_fill_their_pages_and_what_sequences_share_is_told() {
     let mut settings = settings();
     settings.cache.devices = ultrakv_config::Devices::Count(1);
+    settings.cache.page_bytes = 64 << 10;
     let house = House::open(settings).await;
     for (name, parent) in [("a", ""), ("b", "a"), ("c", "b"), ("d", "b")] {
         let parent = if parent.is_empty() {

@@ -175,3 +175,70 @@ async fn a_streamed_batch_goes_on_after_a_refused_block_and_stops_at_a_malformed
         assert_eq!(send(get(&house, name)).await.status(), status, "{name}");
     }
 }
+
+/// How many of these blocks are cached, and how many of them lead without a gap.
+async fn held(house: &House, names: &[String]) -> (usize, usize) {
+    let mut present = Vec::new();
+    for names in names.chunks(1_024) {
+        let exists = house.http(Method::POST, "/v1/kv/exists");
+        let (_, answer) = json(exists.json(&serde_json::json!({"keys": names}))).await;
+        let answer = answer["present"].as_array().expect("a list").iter();
+        present.extend(answer.map(|is_present| is_present == true));
+    }
+    let leading = present.iter().take_while(|is_present| **is_present).count();
+    (
+        present.iter().filter(|is_present| **is_present).count(),
+        leading,
+    )
+}
+
+#[tokio::test]
+async fn a_chain_longer_than_the_cache_keeps_its_head_under_every_policy() {
+    for policy in ultrakv_cache::PolicyKind::all() {
+        let mut settings = settings();
+        (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (2 << 20, 0);
+        settings.cache.policy = Some(policy.recipe().name.to_owned());
+        let house = House::open(settings).await;
+        let names: Vec<String> = (0..300).map(|depth| depth.to_string()).collect();
+        let (block, mut parent, mut body) = (payload(5, 16 << 10), "", Vec::new());
+        for name in &names {
+            body.extend(frame(name, parent, 16, None, &block));
+            parent = name;
+        }
+        let request = house.http(Method::POST, "/v1/kv/put");
+        assert_eq!(
+            json(request.header("content-type", FRAMES).body(body))
+                .await
+                .0,
+            200
+        );
+        // The first of the two shards is full after 64 blocks at the earliest.
+        let (held, leading) = held(&house, &names).await;
+        assert!(
+            leading >= 60 && leading + 16 >= held,
+            "{policy:?}: {leading} of {held}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn nine_tenths_of_a_full_cache_are_payload_at_the_worst_block_size() {
+    let mut settings = settings();
+    (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (8 << 20, 0);
+    let house = House::open(settings).await;
+    let block = payload(6, (16 << 10) + 1);
+    let names: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
+    let body: Vec<u8> = names
+        .iter()
+        .flat_map(|name| frame(name, "", 16, None, &block))
+        .collect();
+    let request = house.http(Method::POST, "/v1/kv/put");
+    assert_eq!(
+        json(request.header("content-type", FRAMES).body(body))
+            .await
+            .0,
+        200
+    );
+    let (held, _) = held(&house, &names).await;
+    assert!(held * block.len() * 10 >= 9 * 8 * MIB, "{held} blocks");
+}

@@ -34,13 +34,30 @@ impl Session {
             }
         }
         let mut outcomes = Vec::with_capacity(request.items.len());
-        let mut stored = Stored::Known;
+        let first = request.items.first().map_or(0, Item::position);
+        let (prefix, _) = request.addresses.split_at(first);
+        // Without it the blocks are stored all the same, and evicted in a worse order.
+        let _busy = state
+            .cluster
+            .cache()
+            .continue_after(prefix, request.deadline)
+            .await;
+        let (mut stored, mut previous) = (Stored::Known, prefix.last().copied());
         for (item, address) in request.items.iter().zip(request.item_addresses()) {
+            // The blocks between two items are on other nodes, so a run is linked to the item before it.
+            let parent = match item.position().checked_sub(1) {
+                Some(before) if address.run != address.key => {
+                    request.addresses.get(before).copied()
+                }
+                _ => previous,
+            };
+            previous = Some(address);
             // Blocks behind a gap could never be part of a prefix.
             stored = if stored == Stored::NotAdmitted {
                 self.skip(item).await?
             } else {
-                self.store_block(state, request, item, address).await?
+                self.store_block(state, request, item, address, parent)
+                    .await?
             };
             request.count(Kind::Store.name(), item.length);
             outcomes.push(match stored {
@@ -59,11 +76,8 @@ impl Session {
         request: &Request,
         item: &Item,
         address: BlockAddress,
+        parent: Option<BlockAddress>,
     ) -> Result<Stored, Problem> {
-        let parent = item
-            .position()
-            .checked_sub(1)
-            .and_then(|at| request.addresses.get(at));
         let put = BlockPut {
             address,
             parent: parent.map(|parent| parent.key),

@@ -8,9 +8,9 @@ use axum::body::Bytes;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockPut, Domain, Stored};
+use ultrakv_actors::{BlockPut, Domain, RequestError, Stored};
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin};
-use ultrakv_cluster::block::Ack;
+use ultrakv_cluster::block::{Ack, Location};
 use ultrakv_gateway_core::extract::Streamed;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
@@ -44,7 +44,7 @@ impl Offer<'_> {
         deadline: Deadline,
     ) -> Result<Stored, Problem> {
         check_block(self.length, self.tokens, length_max(state))?;
-        let put = BlockPut {
+        let mut put = BlockPut {
             address: name::address(domain, self.name),
             parent: self.parent.map(|parent| name::key(domain, parent)),
             depth: self.depth,
@@ -53,6 +53,33 @@ impl Offer<'_> {
             pin: self.pin.into(),
             ttl_ms: self.ttl_ms,
         };
+        if state.cluster.lanes().is_none() {
+            return self.upload(state, domain, put, body, deadline).await;
+        }
+        // Named blocks are placed one by one, so each is linked to its nearest ancestor on the node that it goes to.
+        let key = put.address.key;
+        let locations = state.cluster.locate(&[put.address], deadline).await?;
+        let Location { node, is_cached } = *locations.first().ok_or(RequestError::Stopped)?;
+        let mut tip = state.tips.lock().take(put.parent);
+        let stored = if tip.is_broken() && !is_cached && put.pin == Pin::None {
+            Stored::NotAdmitted
+        } else {
+            put.parent = tip.ancestor(&node).or(put.parent);
+            self.upload(state, domain, put, body, deadline).await?
+        };
+        tip.push(key, (stored != Stored::NotAdmitted).then_some(node));
+        state.tips.lock().insert(key, tip);
+        Ok(stored)
+    }
+
+    async fn upload(
+        self,
+        state: &KvState,
+        domain: &Domain,
+        put: BlockPut,
+        body: &mut Streamed,
+        deadline: Deadline,
+    ) -> Result<Stored, Problem> {
         // A request that sends nothing reserves nothing.
         poll_fn(|context| body.poll_next(context, 0)).await?;
         let mut upload = Upload::begin(state, domain, put, self.ack.into(), deadline).await?;

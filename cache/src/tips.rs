@@ -1,0 +1,83 @@
+//! Follows chains as they are written, to link each block to its nearest ancestor in the same place (a shard or a node).
+//!
+//! Every place evicts by itself, leaves first. A block whose parent is elsewhere would be a root there, and the head of a
+//! long chain, which is older than its tail, would go first. Linked to its nearest ancestor, it goes before that ancestor.
+
+use std::collections::BTreeMap;
+
+use crate::key::BlockKey;
+
+/// Chain ends in one generation. Two generations are kept; a chain that is forgotten is linked by its parents only.
+const TIPS_MAX: usize = 2_048;
+
+/// What is known of a chain up to one of its blocks.
+#[derive(Clone, Debug)]
+pub struct Tip<P> {
+    /// The deepest block in each place.
+    deepest: Vec<(P, BlockKey)>,
+    /// Its last block, if that was not stored.
+    missing: Option<BlockKey>,
+}
+
+impl<P> Default for Tip<P> {
+    fn default() -> Self {
+        Self {
+            deepest: Vec::new(),
+            missing: None,
+        }
+    }
+}
+
+impl<P: PartialEq> Tip<P> {
+    /// The block that the next one in `place` should be linked to. If that is gone, no prefix reaches the next one.
+    pub fn ancestor(&self, place: &P) -> Option<BlockKey> {
+        let deepest = self.deepest.iter().find(|(at, _)| at == place);
+        self.missing.or(deepest.map(|(_, key)| *key))
+    }
+
+    /// Whether the last block was not stored.
+    pub const fn is_broken(&self) -> bool {
+        self.missing.is_some()
+    }
+
+    /// Appends a block, which is stored in `place` or nowhere.
+    pub fn push(&mut self, key: BlockKey, place: Option<P>) {
+        self.missing = place.is_none().then_some(key);
+        if let Some(place) = place {
+            self.deepest.retain(|(at, _)| *at != place);
+            self.deepest.push((place, key));
+        }
+    }
+}
+
+/// The ends of the chains that were written last.
+#[derive(Debug)]
+pub struct Tips<P> {
+    young: BTreeMap<BlockKey, Tip<P>>,
+    old: BTreeMap<BlockKey, Tip<P>>,
+}
+
+impl<P> Default for Tips<P> {
+    fn default() -> Self {
+        Self {
+            young: BTreeMap::new(),
+            old: BTreeMap::new(),
+        }
+    }
+}
+
+impl<P> Tips<P> {
+    /// Removes and returns the chain that ends with `parent`; an empty one if there is none.
+    pub fn take(&mut self, parent: Option<BlockKey>) -> Tip<P> {
+        let tip = parent.and_then(|key| self.young.remove(&key).or_else(|| self.old.remove(&key)));
+        tip.unwrap_or_default()
+    }
+
+    /// Remembers the chain that ends with `key`.
+    pub fn insert(&mut self, key: BlockKey, tip: Tip<P>) {
+        if self.young.len() >= TIPS_MAX {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.insert(key, tip);
+    }
+}
