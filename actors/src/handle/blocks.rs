@@ -3,7 +3,7 @@
 //! It must never know what a block holds.
 
 use futures::future::try_join_all;
-use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome};
+use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome, Tips};
 
 use super::{CacheHandle, Part};
 use crate::clock::Deadline;
@@ -238,6 +238,8 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
+        // A block that was removed must not look evicted to its successors.
+        *self.inner.tips.lock() = Tips::default();
         let parts = self.parts(addresses);
         let asks = parts.iter().map(|part| async {
             let shard = self.shard(part.shard)?;

@@ -8,10 +8,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ultrakv_cache::{BlockAddress, Budget, PutRefusal};
+use ultrakv_cache::{ArenaId, BlockAddress, Budget, PutRefusal};
 
 use super::{BlockPut, BudgetError, CacheHandle, Inner, PutError};
-use crate::clock::Deadline;
+use crate::RequestError;
+use crate::clock::{Clock, Deadline};
 use crate::plan::{budgets, is_oversize};
 use crate::shard::ShardPort;
 
@@ -73,6 +74,7 @@ impl CacheHandle {
     pub(super) async fn borrow_for(
         &self,
         shard: &ShardPort,
+        arena: ArenaId,
         put: &BlockPut,
         deadline: Deadline,
     ) -> Result<Option<LoanInUse>, PutError> {
@@ -83,13 +85,18 @@ impl CacheHandle {
         {
             return Ok(None);
         }
+        if bytes > self.inner.arenas.quota_bytes(arena) {
+            return Err(PutRefusal::Quota.into());
+        }
         let mut current = self.inner.limits.loans.lock().await;
         let budget = self.budget();
         // Enough that the block alone does not lift the shard above its low watermark.
         let paged = bytes.next_multiple_of(u64::from(self.page_bytes()));
         let bytes = paged * 1_000 / u64::from(budget.watermark_low.max(1));
         let in_use = LoanInUse::default();
-        let mut loans = current.clone();
+        // Room that was borrowed for writes that came to nothing is used again, so that they cannot empty the cache.
+        let mut loans = self.needed(&current, deadline).await?;
+        loans.0.retain(|loan| loan.address != address);
         loans.0.push_back(Loan {
             shard: shard.index,
             address,
@@ -98,7 +105,11 @@ impl CacheHandle {
         });
         let loans = loans.fitted(&budget);
         let writer = Arc::downgrade(&in_use);
-        tokio::spawn(return_loan(Arc::downgrade(&self.inner), writer));
+        tokio::spawn(return_loan(
+            Arc::downgrade(&self.inner),
+            writer,
+            shard.clock.clone(),
+        ));
         match self.distribute(budget, loans, &mut current, deadline).await {
             Ok(true) => Ok(Some(in_use)),
             Err(BudgetError::Request(error)) => Err(error.into()),
@@ -106,32 +117,44 @@ impl CacheHandle {
             Ok(false) | Err(_) => Err(PutRefusal::NoRoom.into()),
         }
     }
+
+    /// The loans whose blocks are here or being written.
+    async fn needed(&self, loans: &Loans, deadline: Deadline) -> Result<Loans, RequestError> {
+        // Writers first: one that ends in between has committed before its block is looked for.
+        let is_written: Vec<bool> = loans
+            .0
+            .iter()
+            .map(|loan| loan.writer.strong_count() > 0)
+            .collect();
+        let addresses: Vec<BlockAddress> = loans.0.iter().map(|loan| loan.address).collect();
+        let is_here = self.contains(&addresses, deadline).await?;
+        let mut is_needed = is_written.into_iter().zip(is_here);
+        let mut needed = loans.clone();
+        needed
+            .0
+            .retain(|_| is_needed.next() != Some((false, false)));
+        Ok(needed)
+    }
 }
 
-/// Ends the loan of this writer once its block is gone. Returns when the loan or the node has ended.
-async fn return_loan(inner: Weak<Inner>, writer: Weak<()>) {
+/// Ends loans that are no longer needed, until that of this writer or the node has ended.
+async fn return_loan(inner: Weak<Inner>, writer: Weak<()>, clock: Clock) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let Some(cache) = inner.upgrade().map(|inner| CacheHandle { inner }) else {
             return;
         };
         let mut current = cache.inner.limits.loans.lock().await;
-        let is_own = |loan: &Loan| loan.writer.ptr_eq(&writer);
-        let Some(loan) = current.0.iter().find(|loan| is_own(loan)) else {
+        if !current.0.iter().any(|loan| loan.writer.ptr_eq(&writer)) {
             return;
-        };
-        let Ok(shard) = cache.shard(loan.shard) else {
-            return;
-        };
-        let deadline = shard.clock.deadline(CHECK_EVERY);
-        if writer.strong_count() == 0
-            && cache.contains(&[loan.address], deadline).await == Ok(vec![false])
+        }
+        let deadline = clock.deadline(CHECK_EVERY);
+        if let Ok(needed) = cache.needed(&current, deadline).await
+            && needed.0.len() < current.0.len()
         {
-            let mut loans = current.clone();
-            loans.0.retain(|loan| !is_own(loan));
-            // If the loan stays, the next round tries again.
+            // If the loans stay, the next round tries again.
             let _ = cache
-                .distribute(cache.budget(), loans, &mut current, deadline)
+                .distribute(cache.budget(), needed, &mut current, deadline)
                 .await;
         }
     }

@@ -15,6 +15,9 @@ use crate::clock::Deadline;
 use crate::shard::{Reserved, ShardMsg};
 use crate::{Domain, RequestError};
 
+/// The most that one block counts against its shard's gate, so that the largest does not shut out all other writers.
+const GATE_BYTES_MAX: u64 = 64 << 20;
+
 /// How far back a continued chain is searched for ancestors: 64 runs or more.
 const ANCESTORS_LOOKED_AT: usize = 1_024;
 
@@ -123,8 +126,10 @@ impl CacheHandle {
     ) -> Result<Admission, PutError> {
         let shard = self.shard(self.inner.placement.run(&put.address.run))?;
         let watch = shard.clock.stopwatch();
-        let permit = shard.gate.enter_with(put.header.payload_bytes)?;
-        let loan = self.borrow_for(shard, put, deadline).await?;
+        let permit = shard
+            .gate
+            .enter_with(put.header.payload_bytes.min(GATE_BYTES_MAX))?;
+        let loan = self.borrow_for(shard, domain.arena, put, deadline).await?;
         let tip = self.inner.tips.lock().take(put.parent);
         let ancestor = tip.ancestor(&shard.index);
         let block = ReserveBlock {
@@ -157,7 +162,8 @@ impl CacheHandle {
                 let mut writer = BlockWriter::new(Arc::clone(shard), reservation, permit, put);
                 writer.timer = Some((watch, self.inner.seconds.put.clone()));
                 writer.loan = loan;
-                writer.link = Some(link);
+                // A block that expires must not look evicted to its successors.
+                writer.link = put.ttl_ms.is_none().then_some(link);
                 Ok(Admission::Pages(Box::new(writer)))
             }
             Reserved::Known => {

@@ -64,4 +64,11 @@ impl Arenas {
     pub(crate) fn is_open(&self, arena: ArenaId) -> bool {
         self.numbers.read().open.contains(&arena.0)
     }
+
+    /// The bytes that an arena's quota allows in one shard.
+    pub(crate) fn quota_bytes(&self, arena: ArenaId) -> u64 {
+        let quotas = self.quotas.load();
+        let own = quotas.iter().find(|(place, _)| place.arena == arena);
+        own.map_or(u64::MAX, |(_, quota)| quota.bytes_max)
+    }
 }

@@ -225,7 +225,12 @@ impl Shard {
             self.regions.discard(pages, |arena, pages| {
                 effects.push(Effect::Discard { arena, pages })
             });
-            if self.excess_bytes() == 0 || self.evict_block(None).is_none() {
+            if self.excess_bytes() == 0
+                || self
+                    .evict_block(self.newest)
+                    .or_else(|| self.evict_block(None))
+                    .is_none()
+            {
                 break;
             }
         }

@@ -24,8 +24,10 @@ use crate::KvState;
 /// A sender is fast while it delivers `STRIDE_BYTES` within `STRIDE_TIME`.
 const STRIDE_BYTES: usize = 1 << 20;
 const STRIDE_TIME: Duration = Duration::from_millis(250);
-/// How long an upload waits for its share of the quarter before it goes to the heap.
-const SHARE_WAIT: Duration = Duration::from_secs(2);
+/// An upload waits for its share of the quarter a millisecond for so many bytes, and two seconds at most. Then it goes to the
+/// heap, where small blocks cost little.
+const SHARE_WAIT_BYTES_PER_MS: u64 = 16 << 10;
+const SHARE_WAIT_MS_MAX: u64 = 2_000;
 /// Bytes of all uploads and long frames on the heap.
 const HEAP_BYTES_MAX: usize = 512 << 20;
 /// How often, and after what pause, a block is offered again to a shard that other transfers keep full.
@@ -64,7 +66,8 @@ impl Pools {
     async fn share(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let share =
             Arc::clone(&self.fast_kib).acquire_many_owned(kib(bytes).min(self.fast_kib_max));
-        timeout(SHARE_WAIT, share).await.ok()?.ok()
+        let wait = Duration::from_millis((bytes / SHARE_WAIT_BYTES_PER_MS).min(SHARE_WAIT_MS_MAX));
+        timeout(wait, share).await.ok()?.ok()
     }
 
     /// Adds `bytes` of the heap to what `held` covers.

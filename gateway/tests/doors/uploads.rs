@@ -242,3 +242,46 @@ async fn nine_tenths_of_a_full_cache_are_payload_at_the_worst_block_size() {
     let (held, _) = held(&house, &names).await;
     assert!(held * block.len() * 10 >= 9 * 8 * MIB, "{held} blocks");
 }
+
+#[tokio::test]
+async fn oversize_blocks_that_come_to_nothing_do_not_empty_the_cache() {
+    let mut settings = settings();
+    (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (16 << 20, 0);
+    settings.cache.devices = Devices::Count(4);
+    settings
+        .services
+        .get_mut("left")
+        .expect("a service")
+        .bytes_max = Some(1 << 20);
+    let house = House::open(settings).await;
+    // Six MiB: there is room for one loan beside them, and not for three.
+    let names: Vec<String> = (0..96).map(|number| number.to_string()).collect();
+    let (small, large) = (payload(7, 64 << 10), payload(8, 3 * MIB));
+    for name in &names {
+        assert_eq!(json(put(&house, name, &small)).await.0, 201);
+    }
+    for name in ["a", "b", "c", "d"] {
+        let beyond_quota = put(&house, name, &large).header("x-ultrakv-service", "left");
+        assert_eq!(failure(beyond_quota).await, (507, "quota_full".to_owned()));
+        let damaged = put(&house, name, &large).header("x-ultrakv-checksum", "0000000000000000");
+        assert_eq!(
+            failure(damaged).await,
+            (400, "checksum_mismatch".to_owned())
+        );
+    }
+    assert_eq!(held(&house, &names).await.0, names.len());
+}
+
+#[tokio::test]
+async fn a_block_whose_parent_was_deleted_is_stored_in_a_cache_that_is_mostly_full() {
+    let mut settings = settings();
+    (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (4 << 20, 0);
+    settings.cache.devices = Devices::Count(1);
+    let house = House::open(settings).await;
+    for name in ["x", "y", "z"] {
+        assert_eq!(json(put(&house, name, &payload(9, MIB))).await.0, 201);
+    }
+    assert_eq!(json(put(&house, "a", b"parent")).await.0, 201);
+    send(house.http(Method::DELETE, "/v1/kv/blocks/a")).await;
+    assert_eq!(json(put(&house, "b?parent=a", b"child")).await.0, 201);
+}

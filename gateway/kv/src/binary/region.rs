@@ -60,6 +60,10 @@ impl OpenRegions {
         let size = size.and_then(|size| usize::try_from(size).ok());
         let size =
             size.ok_or_else(|| invalid(format!("a region has 1 to {REGION_BYTES_MAX} bytes")))?;
+        // Pages that the node touches first are charged to it, not to the client.
+        if about.blocks().saturating_mul(512) < about.len() {
+            return Err(invalid("the memfd has holes; allocate all of it first"));
+        }
         let identity = [about.dev(), about.ino(), about.len()];
         let mut open = self.0.lock();
         if let Some(region) = open.get(&identity).and_then(Weak::upgrade) {

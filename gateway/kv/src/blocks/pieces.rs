@@ -10,8 +10,8 @@ use hyper::body::{Frame, SizeHint};
 use ultrakv_actors::BlockLease;
 use ultrakv_cache::{BlockKey, Checksum};
 
-/// Whether a block is what was stored under its key; if not, it is a miss. `visit` sees each chunk while that is in the
-/// processor's cache.
+/// Whether a block is what was stored under its key; if not, it is a miss. `visit` sees each chunk in the same pass over
+/// memory.
 pub(crate) async fn verify(
     key: &BlockKey,
     block: &BlockLease,
@@ -20,8 +20,9 @@ pub(crate) async fn verify(
     let mut checksum = block.header.begin_checksum(key);
     for extent in &block.extents {
         for chunk in extent.chunks(Checksum::CHUNK_BYTES) {
-            checksum.update(chunk);
+            // In this order: a copy hides the wait for memory better than a hash does.
             visit(chunk);
+            checksum.update(chunk);
             tokio::task::consume_budget().await;
         }
     }
