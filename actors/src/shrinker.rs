@@ -5,7 +5,7 @@
 //! same way, as they are. It must never know which blocks are worth it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -23,19 +23,38 @@ const WITHIN: Duration = Duration::from_secs(10);
 /// Candidates of one turn for each thread that encodes: the next ones are chosen with what these have freed in mind.
 const CANDIDATES_A_TURN: usize = 4;
 
+/// After so many blocks in a row that did not get smaller, only one turn in `PROBE_EVERY` takes candidates, until one does.
+/// Trying to encode incompressible blocks costs more than storing them.
+const FAILURES_MAX: u64 = 32;
+const PROBE_EVERY: u64 = 64;
+
 /// Makes blocks smaller; clones are the same one.
 #[derive(Clone, Debug)]
 pub(crate) struct Shrinker {
     coder: Coder,
+    failures: Arc<AtomicU64>,
+    turns: Arc<AtomicU64>,
 }
 
 impl Shrinker {
-    pub(crate) const fn new(coder: Coder) -> Self {
-        Self { coder }
+    pub(crate) fn new(coder: Coder) -> Self {
+        Self {
+            coder,
+            failures: Arc::default(),
+            turns: Arc::default(),
+        }
     }
 
     /// What a shard is told of it: how many candidates it takes, and what they cost their readers from then on.
     pub(crate) fn terms(&self) -> Shrink {
+        if self.failures.load(Ordering::Relaxed) >= FAILURES_MAX
+            && !self
+                .turns
+                .fetch_add(1, Ordering::Relaxed)
+                .is_multiple_of(PROBE_EVERY)
+        {
+            return Shrink::default();
+        }
         let blocks_max = self.coder.turns_max() * CANDIDATES_A_TURN;
         Shrink {
             blocks_max: u32::try_from(blocks_max).unwrap_or(u32::MAX),
@@ -66,9 +85,13 @@ impl Shrinker {
     async fn shrink_one(&self, shard: &Arc<ShardPort>, candidate: Candidate, deadline: Deadline) {
         let (key, is_move) = (candidate.key, candidate.leeway == Leeway::NONE);
         let is_done = self.try_shrink(shard, candidate, deadline).await.is_some();
-        if is_done || is_move {
+        if is_move {
             return;
         }
+        if is_done {
+            return self.failures.store(0, Ordering::Relaxed);
+        }
+        self.failures.fetch_add(1, Ordering::Relaxed);
         // Without an answer its turn comes again.
         if let Ok(permit) = shard.gate.order() {
             let _ = shard.ask(&permit, key, deadline, ShardMsg::KeepRaw).await;
