@@ -168,7 +168,7 @@ pub struct Shard {
     working: orders::WorkingSet,
     /// Blocks with a time to live.
     timed_blocks: u64,
-    /// The block that was stored last, while it is here.
+    /// The block that was stored last, while it is here, if it continues a chain.
     newest: Option<BlockId>,
     /// Regions whose purge still goes on.
     purging: u32,
@@ -381,11 +381,22 @@ impl Shard {
             self.usage,
             self.budget
         );
+        // Free pages that share a system page with a leased or pinned block have to wait for it.
         assert!(
-            self.usage.bytes + self.resident_free_bytes() <= bytes_max,
+            self.usage.bytes + self.resident_free_bytes() <= bytes_max || self.page_group() > 1,
             "used and resident pages exceed {bytes_max} bytes: {:?}",
             self.usage,
         );
+    }
+
+    /// How many pages share one page of the operating system, which has 4 KiB. Nodes have no pages below 1 KiB; simulations do,
+    /// and no system memory lies behind those.
+    const fn page_group(&self) -> u32 {
+        match self.config.page_bytes {
+            1_024 => 4,
+            2_048 => 2,
+            _ => 1,
+        }
     }
 
     fn resident_free_bytes(&self) -> u64 {

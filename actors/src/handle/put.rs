@@ -147,7 +147,8 @@ impl CacheHandle {
             // The guard ends it, whatever happens here.
             term: Term::Held,
         };
-        let question = (Box::new(block), ancestor.is_some() && put.pin == Pin::None);
+        let ancestor = ancestor.filter(|_| put.pin == Pin::None);
+        let question = (Box::new(block), ancestor);
         let reserved = shard
             .ask(&permit, question, deadline, ShardMsg::Reserve)
             .await?;
@@ -155,6 +156,7 @@ impl CacheHandle {
             cache: self.clone(),
             tip,
             key: put.address.key,
+            ancestor,
             shard: shard.index,
         };
         match reserved {
@@ -215,6 +217,8 @@ pub(super) struct Link {
     cache: CacheHandle,
     tip: Tip<usize>,
     key: BlockKey,
+    /// The block that it is of no use without.
+    pub(super) ancestor: Option<BlockKey>,
     shard: usize,
 }
 

@@ -97,9 +97,10 @@ impl BlockWriter {
             return Err(PutRefusal::Malformed.into());
         }
         let life = self.reservation.life();
+        let ancestor = self.link.as_ref().and_then(|link| link.ancestor);
         let answer = self
             .reservation
-            .commit(self.checksum.finish(), self.permit)?;
+            .commit(self.checksum.finish(), ancestor, self.permit)?;
         let committed = self.shard.answer(&life, answer, deadline).await?;
         if let Some((watch, seconds)) = self.timer {
             seconds.record(watch.elapsed());
@@ -110,7 +111,7 @@ impl BlockWriter {
         match committed {
             Committed::Stored => Ok(Stored::Copies(1)),
             Committed::Known => Ok(Stored::Known),
-            // Its domain was purged while it was written.
+            // Its domain was purged, or its ancestor evicted, while it was written.
             Committed::Refused(PutRefusal::Gone) => Ok(Stored::NotAdmitted),
             Committed::Refused(why) => Err(why.into()),
         }

@@ -7,9 +7,7 @@ use std::sync::atomic::Ordering;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
-use ultrakv_cache::{
-    BlockKey, Effect, Event, Leeway, Lent, ReservationId, ReserveBlock, Shrink, Term, Ticket,
-};
+use ultrakv_cache::{BlockKey, Effect, Event, Leeway, Lent, ReservationId, Shrink, Term, Ticket};
 
 use super::budget::Excess;
 use super::lease::{LentBlock, Reservation};
@@ -71,10 +69,9 @@ impl Actor for ShardActor {
                 answer(state, ask, |state, key| state.shard.explain(&key));
             }
             ShardMsg::Policy(ask) => answer(state, ask, |state, next_max| state.policy(next_max)),
-            ShardMsg::Reserve(ask) => answer(state, ask, |state, (block, needs_parent)| {
-                if state.link.arenas.is_open(block.arena)
-                    && !(needs_parent && is_cut_off(state, &block))
-                {
+            ShardMsg::Reserve(ask) => answer(state, ask, |state, (block, ancestor)| {
+                let is_useless = ancestor.is_some_and(|key| is_cut_off(state, &[key, block.key]));
+                if state.link.arenas.is_open(block.arena) && !is_useless {
                     reserve(state, |ticket| Event::Reserve { ticket, block })
                 } else {
                     Reserved::NotAdmitted
@@ -89,9 +86,14 @@ impl Actor for ShardActor {
             ShardMsg::Commit {
                 reservation,
                 checksum,
+                ancestor,
                 permit,
                 reply,
             } => {
+                // It can be evicted while the pages are filled. The commit then finds no reservation.
+                if ancestor.is_some_and(|ancestor| is_cut_off(state, &[ancestor])) {
+                    state.feed(Event::Abort { reservation });
+                }
                 state.shard.seal(reservation, checksum);
                 commit(state, reservation, permit, reply);
             }
@@ -241,11 +243,10 @@ fn remove(state: &mut ShardState, keys: Vec<BlockKey>) -> u32 {
     }
 }
 
-/// Whether a new block's ancestor is gone, and room is short enough that the block would push out useful ones.
-fn is_cut_off(state: &ShardState, block: &ReserveBlock) -> bool {
+/// Whether none of these blocks is here, and room is short enough that a block behind them would push out useful ones.
+fn is_cut_off(state: &ShardState, keys: &[BlockKey]) -> bool {
     let now = state.link.port.clock.now();
-    let mut keys = block.parent.iter().chain([&block.key]);
-    !keys.any(|key| state.shard.contains(key, now))
+    !keys.iter().any(|key| state.shard.contains(key, now))
         && !Excess::above(&state.shard.stats().usage, &state.budget, 500).is_none()
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use ultrakv_cache::{BlockHeader, LeaseId, ReservationId};
+use ultrakv_cache::{BlockHeader, BlockKey, LeaseId, ReservationId};
 
 use super::message::{Committed, ShardMsg};
 use super::port::Life;
@@ -183,6 +183,7 @@ impl Reservation {
     pub(crate) fn commit(
         mut self,
         checksum: u64,
+        ancestor: Option<BlockKey>,
         permit: Permit,
     ) -> Result<oneshot::Receiver<Committed>, RequestError> {
         // The writer's claim ends before the shard may lend the pages to a reader.
@@ -192,6 +193,7 @@ impl Reservation {
         self.life.send(ShardMsg::Commit {
             reservation: self.id,
             checksum,
+            ancestor,
             permit,
             reply,
         })?;

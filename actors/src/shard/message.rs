@@ -40,8 +40,8 @@ pub(crate) enum ShardMsg {
     List(Ask<(u32, u32), BlockPage>),
     /// Tell the watcher what is here, from a number on, so many at most.
     Tell(Ask<(u32, u32), BlockPage>),
-    /// Give pages to fill. The flag says that the block is of no use without the one that it is linked to.
-    Reserve(Ask<(Box<ReserveBlock>, bool), Reserved>),
+    /// Give pages to fill. The key is of an ancestor without which the block is of no use.
+    Reserve(Ask<(Box<ReserveBlock>, Option<BlockKey>), Reserved>),
     /// Give pages for another form of a block, if they are free.
     Recast(Ask<Box<Recast>, Reserved>),
     /// Leave a block as it is that could not be made smaller.
@@ -50,6 +50,8 @@ pub(crate) enum ShardMsg {
     Commit {
         reservation: ReservationId,
         checksum: u64,
+        /// As for `Reserve`.
+        ancestor: Option<BlockKey>,
         permit: Permit,
         reply: oneshot::Sender<Committed>,
     },

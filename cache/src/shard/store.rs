@@ -16,9 +16,6 @@ use crate::time::Now;
 /// Blocks evicted at most to empty an arena when a new domain needs one and all are taken.
 const REGION_VICTIMS_MAX: u32 = 256;
 
-/// The unit in which the operating system gives and takes memory.
-const SYSTEM_PAGE_BYTES: u32 = 4 << 10;
-
 /// Why a block gets no pages.
 pub(super) enum Denied {
     NotAdmitted,
@@ -215,10 +212,7 @@ impl Shard {
         if self.regions.len() >= usize::from(self.config.arenas_max) {
             return Err(PutRefusal::NoRoom.into());
         }
-        let arena = Arena::in_groups(
-            self.region_pages(),
-            SYSTEM_PAGE_BYTES / self.config.page_bytes,
-        );
+        let arena = Arena::in_groups(self.region_pages(), self.page_group());
         self.regions
             .open(id, arena)
             .ok_or(Denied::Refused(PutRefusal::NoRoom))
@@ -295,7 +289,7 @@ impl Shard {
             self.forest.insert(&block.key, parent_key.as_ref());
         self.forest
             .set_depth(id, u16::try_from(facts.depth).unwrap_or(u16::MAX));
-        self.newest = Some(id);
+        self.newest = block.parent.map(|_| id);
         let new = NewRecord {
             header: &block.header,
             extents,

@@ -61,7 +61,9 @@ async fn a_client_beyond_its_rate_is_refused_at_that_door_and_service_and_nowher
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_see_and_set_what_services_may_use() {
-    let house = House::open(settings()).await;
+    let mut settings = settings();
+    settings.cache.page_bytes = 64 << 10;
+    let house = House::open(settings).await;
     let (status, told) = json(
         house
             .http(Method::POST, PROCESS)

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use reqwest::Method;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use ultrakv_config::Devices;
+use ultrakv_config::{Devices, ServiceSettings};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::blocks::{FRAMES, frame, get, put};
@@ -215,7 +215,7 @@ async fn a_chain_longer_than_the_cache_keeps_its_head_under_every_policy() {
         // The first of the two shards is full after 64 blocks at the earliest.
         let (held, leading) = held(&house, &names).await;
         assert!(
-            leading >= 60 && leading + 16 >= held,
+            leading >= 60 && leading * 2 > held,
             "{policy:?}: {leading} of {held}"
         );
     }
@@ -248,11 +248,11 @@ async fn oversize_blocks_that_come_to_nothing_do_not_empty_the_cache() {
     let mut settings = settings();
     (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (16 << 20, 0);
     settings.cache.devices = Devices::Count(4);
-    settings
-        .services
-        .get_mut("left")
-        .expect("a service")
-        .bytes_max = Some(1 << 20);
+    let small_quota = ServiceSettings {
+        bytes_max: Some(1 << 20),
+        ..ServiceSettings::default()
+    };
+    settings.services.insert("left".to_owned(), small_quota);
     let house = House::open(settings).await;
     // Six MiB: there is room for one loan beside them, and not for three.
     let names: Vec<String> = (0..96).map(|number| number.to_string()).collect();

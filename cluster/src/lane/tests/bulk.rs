@@ -119,13 +119,13 @@ async fn payloads_of_every_size_go_there_and_back_with_and_without_tls() {
         let one = Node::start(one, 1, BulkLimits::default(), ANY_PORT);
         let two = Node::start(two, 2, BulkLimits::default(), ANY_PORT);
         one.knows(&two);
-        for size in [0, 1, 16_000, 16_384, 2 << 20, 64 << 20] {
+        for size in [0, 1, 16_000, 16_384, 2 << 20, 80 << 20] {
             let payload = Bytes::from(vec![u8::try_from(size % 251).unwrap(); size]);
             let answer = one.say(two.id, Say::Echo, payload.clone()).await.unwrap();
             assert_eq!(answer.payload.len(), size);
             assert!(answer.payload == payload, "{size} bytes came back changed");
         }
-        let large = one.say(two.id, Say::Echo, vec![0; (64 << 20) + 1]).await;
+        let large = one.say(two.id, Say::Echo, vec![0; (256 << 20) + 1]).await;
         assert_eq!(large.unwrap_err().code(), "peer_protocol");
         assert_eq!(one.lane.peers()[0].connections, 1, "one was enough");
         assert!(!one.lane.post(two.id, parcel(Say::Echo, "")));
@@ -176,7 +176,7 @@ async fn refusals_panics_and_lateness_end_one_request_each() {
         (Say::Panic, "lane_panic"),
         (Say::PanicLater, "lane_panic"),
         (Say::Wait, "lane_late"),
-        (Say::Bytes((64 << 20) + 1), "wire_payload_too_large"),
+        (Say::Bytes((256 << 20) + 1), "wire_payload_too_large"),
     ] {
         let error = one.say(two.id, say, "").await.unwrap_err();
         assert_eq!(code(error), expected);
