@@ -81,7 +81,8 @@ impl Default for BulkLimits {
             connections_per_peer_max: 8,
             inbound_per_peer_max: 16,
             calls_per_peer_max: 256,
-            call_bytes_per_peer_max: 256 * 1024 * 1024,
+            // The largest block with its header, and others beside it.
+            call_bytes_per_peer_max: 512 * 1024 * 1024,
             request_bytes_max: 512 * 1024 * 1024,
             transfer_within: Duration::from_secs(20),
             answer_within: Duration::from_secs(30),
