@@ -2,8 +2,7 @@
 //! must never know what is computed.
 //!
 //! A kernel is written once. Each instruction set performs the same integer and IEEE operations in the same order, so the
-//! choice changes speed and never a bit; tests run every kernel with all that the machine has and compare. This,
-//! its child and `near` are the only modules of the room with `unsafe`.
+//! choice changes speed and never a bit; tests run every kernel with all that the machine has and compare.
 #![expect(
     unsafe_code,
     reason = "vector instructions may run only where they were detected; that is established here, once"
