@@ -212,7 +212,7 @@ impl CacheHandle {
 }
 
 /// A block's place in its chain, until it is known whether the block is stored.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Link {
     cache: CacheHandle,
     tip: Tip<usize>,

@@ -88,7 +88,8 @@ impl BlockWriter {
             .concat())
     }
 
-    /// Makes the block visible.
+    /// Makes the block visible. Once this was polled, the next block of the chain can be reserved without waiting for the
+    /// outcome: a shard handles its messages in order.
     ///
     /// # Errors
     /// When bytes are missing, when the shard refuses, or when no answer came.
@@ -101,12 +102,15 @@ impl BlockWriter {
         let answer = self
             .reservation
             .commit(self.checksum.finish(), ancestor, self.permit)?;
+        if let Some(link) = self.link.clone() {
+            link.settle(true);
+        }
         let committed = self.shard.answer(&life, answer, deadline).await?;
         if let Some((watch, seconds)) = self.timer {
             seconds.record(watch.elapsed());
         }
-        if let Some(link) = self.link {
-            link.settle(!matches!(committed, Committed::Refused(_)));
+        if let (Some(link), Committed::Refused(_)) = (self.link, &committed) {
+            link.settle(false);
         }
         match committed {
             Committed::Stored => Ok(Stored::Copies(1)),

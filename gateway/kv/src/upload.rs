@@ -164,6 +164,11 @@ impl<'a> Upload<'a> {
         }
     }
 
+    /// Whether a commit only has to tell the shard, and the block is so small that this is much of its cost.
+    pub(crate) const fn is_quick_to_commit(&self) -> bool {
+        matches!(self.sink, Sink::Pages(_)) && self.length <= STRIDE_BYTES
+    }
+
     /// Reads the whole block. It gives up if no byte arrives for `stall`. With `is_checked` it also computes the checksum
     /// that [`Self::check`] compares.
     pub(crate) async fn receive(

@@ -16,6 +16,15 @@ use crate::KvState;
 use crate::blocks::check_block;
 use crate::upload::Upload;
 
+const NOT_STORED: u8 = 2;
+
+enum Received<'a> {
+    /// The bytes are there and have the client's checksum.
+    Whole(Box<Upload<'a>>),
+    /// The outcome did not depend on the bytes.
+    Settled(Stored),
+}
+
 impl Session {
     pub(super) async fn store(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
         let shared = Arc::clone(&self.shared);
@@ -42,7 +51,7 @@ impl Session {
             .cache()
             .continue_after(prefix, request.deadline)
             .await;
-        let (mut stored, mut previous) = (Stored::Known, prefix.last().copied());
+        let (mut uncommitted, mut previous) = (None, prefix.last().copied());
         for (item, address) in request.items.iter().zip(request.item_addresses()) {
             // The blocks between two items are on other nodes, so a run is linked to the item before it.
             let parent = match item.position().checked_sub(1) {
@@ -52,32 +61,42 @@ impl Session {
                 _ => previous,
             };
             previous = Some(address);
-            // Blocks behind a gap could never be part of a prefix.
-            stored = if stored == Stored::NotAdmitted {
-                self.skip(item).await?
-            } else {
-                self.store_block(state, request, item, address, parent)
-                    .await?
-            };
             request.count(Kind::Store.name(), item.length);
-            outcomes.push(match stored {
-                Stored::Copies(_) => 0,
-                Stored::Known => 1,
-                Stored::NotAdmitted => 2,
-            });
+            // Blocks behind a gap could never be part of a prefix.
+            if outcomes.last() == Some(&NOT_STORED) {
+                self.skip(item).await?;
+                outcomes.push(NOT_STORED);
+                continue;
+            }
+            // The shard takes this commit and the next reservation in one turn.
+            let (committed, received) = tokio::join!(
+                biased;
+                commit(uncommitted.take()),
+                self.receive_block(state, request, item, address, parent),
+            );
+            outcomes.extend(committed?);
+            match received? {
+                _ if outcomes.last() == Some(&NOT_STORED) => outcomes.push(NOT_STORED),
+                Received::Settled(stored) => outcomes.push(outcome(stored)),
+                Received::Whole(upload) if upload.is_quick_to_commit() => {
+                    uncommitted = Some(upload)
+                }
+                Received::Whole(upload) => outcomes.extend(commit(Some(upload)).await?),
+            }
         }
+        outcomes.extend(commit(uncommitted).await?);
         request.hint(state).await;
         Ok(outcomes)
     }
 
-    async fn store_block(
+    async fn receive_block<'a>(
         &mut self,
-        state: &KvState,
-        request: &Request,
+        state: &'a KvState,
+        request: &'a Request,
         item: &Item,
         address: BlockAddress,
         parent: Option<BlockAddress>,
-    ) -> Result<Stored, Problem> {
+    ) -> Result<Received<'a>, Problem> {
         let put = BlockPut {
             address,
             parent: parent.map(|parent| parent.key),
@@ -89,15 +108,16 @@ impl Session {
         };
         let begin = || Upload::begin(state, &request.domain, put, Ack::One, request.deadline);
         let stall = state.settings.limits.header_timeout;
-        let upload = if let Some(mut range) = self.regions.range(item)? {
+        let range = self.regions.range(item)?;
+        let upload = if let Some(mut range) = range {
             // With the checksum in hand, nothing else depends on the client.
             let checksum = u64::from_le_bytes(self.socket.read_array().await?);
             let mut upload = match begin().await {
                 Ok(upload) => upload,
-                Err(error) => return declined(error),
+                Err(error) => return declined(error).map(Received::Settled),
             };
             if let Some(stored) = upload.settled() {
-                return Ok(stored);
+                return Ok(Received::Settled(stored));
             }
             upload.receive(&mut range, true, stall).await?;
             upload.check(checksum)?;
@@ -110,8 +130,9 @@ impl Session {
             let mut upload = match begin().await {
                 Ok(upload) => upload,
                 Err(error) => {
-                    declined(error)?;
-                    return self.skip(item).await;
+                    let stored = declined(error)?;
+                    self.skip(item).await?;
+                    return Ok(Received::Settled(stored));
                 }
             };
             upload.receive(&mut self.socket, true, stall).await?;
@@ -119,14 +140,30 @@ impl Session {
             upload.check(u64::from_le_bytes(checksum))?;
             upload
         };
-        upload.commit().await.or_else(declined)
+        Ok(Received::Whole(Box::new(upload)))
     }
 
     /// Discards an item's bytes and checksum.
-    async fn skip(&mut self, item: &Item) -> Result<Stored, Problem> {
+    async fn skip(&mut self, item: &Item) -> Result<(), Problem> {
         let inline_bytes = if item.region == 0 { item.length } else { 0 };
-        self.socket.skip(inline_bytes + 8).await?;
-        Ok(Stored::NotAdmitted)
+        self.socket.skip(inline_bytes + 8).await
+    }
+}
+
+/// The outcome of committing `upload`, if there is one.
+async fn commit(upload: Option<Box<Upload<'_>>>) -> Result<Option<u8>, Problem> {
+    let Some(upload) = upload else {
+        return Ok(None);
+    };
+    let stored = upload.commit().await.or_else(declined)?;
+    Ok(Some(outcome(stored)))
+}
+
+const fn outcome(stored: Stored) -> u8 {
+    match stored {
+        Stored::Copies(_) => 0,
+        Stored::Known => 1,
+        Stored::NotAdmitted => NOT_STORED,
     }
 }
 
