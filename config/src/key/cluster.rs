@@ -19,110 +19,110 @@ pub(super) const KEYS: &[Key] = &[
         "cluster.certs",
         Kind::Path,
         cluster.certs,
-        "The folder that `ultrakv certs node` made; with it the node is a member of a cluster, and needs node.data."
+        "Directory from `ultrakv certs node`; enables clustering and requires node.data."
     ),
     setting!(
         "cluster.bind",
         Kind::Address,
         cluster.bind,
-        "Where messages between nodes arrive (QUIC over UDP); mutual TLS always, so no token file is needed."
+        "Address for control messages between nodes (QUIC, mutual TLS)."
     ),
     setting!(
         "cluster.bulk_bind",
         Kind::Address,
         cluster.bulk_bind,
-        "Where other nodes fetch block bytes (TCP); mutual TLS unless cluster.bulk_plain."
+        "Address for block transfers between nodes (TCP, mutual TLS)."
     ),
     setting!(
         "cluster.advertise",
         Kind::Endpoint,
         cluster.advertise,
-        "The host and port by which others reach cluster.bind; a name is looked up at every dial. The bound address without it."
+        "Host and port where peers reach cluster.bind. Default: the bound address."
     ),
     setting!(
         "cluster.bulk_advertise",
         Kind::Endpoint,
         cluster.bulk_advertise,
-        "The host and port by which others reach cluster.bulk_bind. The bound address without it."
+        "Host and port where peers reach cluster.bulk_bind. Default: the bound address."
     ),
     setting!(
         "cluster.join",
         Kind::Endpoints,
         cluster.join,
-        "Members to ask for admission while node.data knows no cluster: hosts and ports of their cluster.bind, a list or separated by commas; its own address among them is passed over."
+        "Seed members' cluster addresses, used while node.data holds no cluster. The node's own is skipped."
     ),
     setting!(
         "cluster.found",
         Kind::Flag,
         cluster.found,
-        "Found a new cluster while node.data knows none: on one node only. With cluster.join naming the others it may stay set: it joins them when they are in a cluster, and founds one when more than half of them say that they are in none."
+        "Create a cluster if neither node.data nor the seeds in cluster.join have one. Set on one node only."
     ),
     setting!(
         "cluster.zone",
         Kind::Name,
         cluster.zone,
-        "What fails together with this node, such as a rack; copies are kept in different zones where there are several."
+        "Failure zone, such as a rack; copies are spread across zones."
     ),
     setting!(
         "cluster.copies",
         count(COPIES_MAX),
         cluster.copies,
-        "Copies of each entry, the owner's among them; as many as there are nodes when those are fewer."
+        "Copies of each entry, including the owner's; at most one per node."
     ),
     setting!(
         "cluster.block_copies",
         count(COPIES_MAX),
         cluster.block_copies,
-        "Copies of a block when it is stored."
+        "Copies written of each block; with 1, losing a node loses its blocks."
     ),
     setting!(
         "cluster.copy_on_second_hit",
         Kind::Flag,
         cluster.copy_on_second_hit,
-        "Whether a node keeps a copy of a block that it fetches for the second time: fewer hops, for room that other blocks could have."
+        "Keep a local copy of a remote block on its second fetch, trading memory for hops."
     ),
     setting!(
         "cluster.bulk_plain",
         Kind::Flag,
         cluster.bulk_plain,
-        "Send block bytes without TLS: for networks that nobody else can reach; warned about elsewhere than on loopback."
+        "Transfer blocks without TLS or authentication; for isolated networks only."
     ),
     setting!(
         "cluster.heartbeat_ms",
         BEAT_MS,
         cluster.heartbeat_ms,
-        "Milliseconds between two heartbeats of the leader; below half of cluster.election_ms_min."
+        "Raft heartbeat interval; below half of cluster.election_ms_min."
     ),
     setting!(
         "cluster.election_ms_min",
         BEAT_MS,
         cluster.election_ms_min,
-        "The shortest silence, in milliseconds, after which a voter stands for election; equal on all nodes."
+        "Shortest election timeout; equal on all nodes."
     ),
     setting!(
         "cluster.election_ms_max",
         BEAT_MS,
         cluster.election_ms_max,
-        "The longest, in milliseconds; a node that was lost is replaced after two to three times this. Equal on all nodes."
+        "Longest election timeout; equal on all nodes. Failover takes two to three times this."
     ),
     setting!(
         "cluster.repair_delay",
         TIME,
         cluster.repair_delay,
-        "How long a member may be down before what it held is copied again."
+        "How long a member may be down before its data is re-replicated."
     ),
     bytes!(
         "cluster.move_bytes_per_second",
         64 << 10,
         1 << 40,
         cluster.move_bytes_per_second,
-        "The most that moving and repairing take of this node's network, unless a job says otherwise."
+        "Bandwidth limit per node for moves and repair, unless a job sets one."
     ),
     bytes!(
         "cluster.directory_bytes_max",
         1 << 20,
         BYTES_MAX,
         cluster.directory_bytes_max,
-        "The memory that the directory of blocks may take, about 90 bytes a block; equal on all nodes."
+        "Memory limit of the block directory, at 88 bytes per block; equal on all nodes."
     ),
 ];

@@ -91,7 +91,7 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         path: "preset",
         kind: Kind::Choice(&PRESETS),
-        doc: "Values that stand between the defaults and the files.",
+        doc: "Named set of defaults.",
         meaning: Meaning::Preset,
         secret: false,
     },
@@ -99,68 +99,68 @@ pub(super) const KEYS: &[Key] = &[
         "node.name",
         Kind::Name,
         node.name,
-        "The node's name in logs, metrics and status."
+        "Node name in logs, metrics and status."
     ),
     setting!(
         "node.data",
         Kind::Path,
         node.data,
-        "The folder of the node's own that outlives the process; needed with cluster.certs, unused without."
+        "Directory for cluster metadata; required with cluster.certs, otherwise unused."
     ),
     setting!(
         "cache.enabled",
         Kind::Flag,
         cache.enabled,
-        "When false, nothing is read from or written to the cache."
+        "If false, the cache is neither read nor written."
     ),
     setting!(
         "cache.strategy",
         Kind::Choice(STRATEGIES),
         cache.strategy,
-        "Who goes first when room is needed, and how blocks are stored; see docs/policies.md and docs/codecs.md."
+        "Eviction policy and block encoding."
     ),
     setting!(
         "cache.policy",
         Kind::Name,
         cache.policy,
-        "The order of eviction alone, whatever cache.strategy says: the name of any policy in docs/policies.md."
+        "Overrides the strategy's eviction policy; see docs/policies.md."
     ),
     setting!(
         "cache.compress",
         Kind::Flag,
         cache.encoding.compress,
-        "Store blocks smaller without loss, under any strategy; on by itself under `compressed`."
+        "Compress blocks losslessly; implied by `compressed`."
     ),
     setting!(
         "cache.quantize",
         Kind::Flag,
         cache.encoding.quantize,
-        "Let blocks lose what their service accepts (`services.<name>.error_max`), under any strategy; on by itself under `quantized`."
+        "Quantize blocks within each service's error_max; implied by `quantized`."
     ),
     setting!(
         "cache.shrink",
         Kind::Flag,
         cache.encoding.shrink,
-        "Under `adaptive`, make blocks smaller before they would go: without loss, unless their service states an error_max; see docs/codecs.md."
+        "Under `adaptive`, encode blocks before evicting them; lossless unless the service sets error_max."
     ),
     setting!(
         "cache.quantization_bits",
         QUANTIZATION_BITS,
         cache.encoding.bits,
-        "Bits of a number, 8 or 4, below which no block goes; as few as each service accepts without it."
+        "Fewest bits per number, 8 or 4. Default: as few as error_max allows."
     ),
     setting!(
         "cache.compression_ratio",
         COMPRESSION_RATIO,
         cache.encoding.ratio,
-        "Stored bytes over original bytes that are wanted: blocks go no further down the ladder, and a start that cannot reach it fails."
+        "Target ratio of stored to original bytes; startup fails if it is unreachable."
     ),
     bytes!(
         "cache.bytes_max",
         1,
         BYTES_MAX,
         cache.bytes_max,
-        "The node's budget in bytes, split over its shards and never exceeded."
+        "The node's budget for blocks and entries; never exceeded."
     ),
     setting!(
         "cache.tokens_max",
@@ -169,33 +169,33 @@ pub(super) const KEYS: &[Key] = &[
             max: 1 << 48
         },
         cache.tokens_max,
-        "The node's budget in tokens of cached blocks; whichever budget is reached first binds."
+        "The node's budget in cached tokens; the first budget reached applies."
     ),
     bytes!(
         "cache.entry_bytes_max",
         0,
         BYTES_MAX,
         cache.entry_bytes_max,
-        "The part of bytes_max that cached responses and other entries may take."
+        "Part of bytes_max available to entries, including cached responses."
     ),
     setting!(
         "cache.block_tokens",
         BLOCK_TOKENS,
         cache.block_tokens,
-        "Tokens in one block."
+        "Tokens per block."
     ),
     setting!(
         "cache.devices",
         Kind::Devices,
         cache.devices,
-        "Shards of the node: `auto` is one for each core when there is no GPU, and fewer when they would hold few blocks."
+        "Number of shards; `auto` is one per core, or fewer for a small budget."
     ),
     bytes!(
         "cache.page_bytes",
         1 << 10,
         16 << 20,
         cache.page_bytes,
-        "The unit in which blocks take memory; a power of two. If the system's pages are larger than 4KiB, use their size."
+        "Allocation unit; a power of two. If system pages exceed 4KiB, use their size."
     ),
     setting!(
         "cache.watermark_high",
@@ -204,31 +204,31 @@ pub(super) const KEYS: &[Key] = &[
             max: 1.0
         },
         cache.watermark_high,
-        "The share of the budget at which eviction starts."
+        "Fraction of the budget at which eviction starts."
     ),
     setting!(
         "cache.watermark_low",
         Kind::Ratio { min: 0.0, max: 1.0 },
         cache.watermark_low,
-        "The share of the budget at which eviction stops; below watermark_high."
+        "Fraction at which eviction stops; below watermark_high."
     ),
     setting!(
         "cache.lease_ms_max",
         count(3_600_000),
         cache.lease_ms_max,
-        "The longest lease a reader may ask for, in milliseconds."
+        "Longest read lease, in milliseconds."
     ),
     setting!(
         "cache.prefetch",
         Kind::Flag,
         cache.prefetch,
-        "Whether blocks are fetched from other nodes before they are asked for."
+        "Prefetch blocks from other nodes."
     ),
     setting!(
         "cache.prefetch_blocks",
         PREFETCH_BLOCKS,
         cache.prefetch_blocks,
-        "Blocks read ahead of a chain that is read piece by piece, at most; 0 for none."
+        "Most blocks to read ahead in a chain; 0 disables read-ahead."
     ),
     Key {
         path: "model.seed",
@@ -236,7 +236,7 @@ pub(super) const KEYS: &[Key] = &[
             min: 0,
             max: u64::MAX,
         },
-        doc: "For tests: a model of random weights from this seed, whose every answer depends on all of its prompt; not used when model.folder is set.",
+        doc: "For tests: use random weights from this seed, unless model.folder is set.",
         meaning: Meaning::Setting {
             get: |settings| match settings.model.source {
                 ModelSource::Reference { seed } => Value::Count(seed),
@@ -256,7 +256,7 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         path: "model.folder",
         kind: Kind::Path,
-        doc: "A model folder in the Hugging Face layout, or a model's name on the hub, such as org/name or org/name@revision; the built-in model without it.",
+        doc: "Hugging Face model directory, or org/name[@revision] on the hub. Default: the built-in model.",
         meaning: Meaning::Setting {
             get: |settings| match &settings.model.source {
                 ModelSource::BuiltIn | ModelSource::Reference { .. } => Value::Absent,
@@ -275,43 +275,43 @@ pub(super) const KEYS: &[Key] = &[
         "model.name",
         Kind::Text,
         model.name,
-        "The model's name for clients; its own name without it."
+        "Overrides the model name that clients use."
     ),
     setting!(
         "model.kv_dtype",
         Kind::Choice(DTYPES),
         model.kv_dtype,
-        "How keys and values are stored: float32, float16 or bfloat16."
+        "K/V data type: float32, float16 or bfloat16."
     ),
     setting!(
         "model.context_tokens_max",
         count(u32::MAX),
         model.context_tokens_max,
-        "A shorter context than the model's own."
+        "Shortens the model's context."
     ),
     setting!(
         "model.threads",
         count(1_024),
         model.threads,
-        "Threads for arithmetic; all cores without it."
+        "Compute threads. Default: all cores."
     ),
     setting!(
         "model.servers",
         Kind::Names,
         model.servers,
-        "Targets of outbound.targets that answer in the model's place, as any OpenAI-compatible server does; no model is loaded then."
+        "Outbound targets with an OpenAI-compatible API to use instead of a local model."
     ),
     setting!(
         "model.server_salt",
         Kind::Flag,
         model.server_salt,
-        "Tell the servers a salt of the calling service (`cache_salt`), so that services share no prefix there; false for servers that refuse it."
+        "Send those servers a `cache_salt` per service; disable if they reject it."
     ),
     setting!(
         "process.generations_concurrent_max",
         count(1_024),
         process.generations_concurrent_max,
-        "Generations that compute at the same time."
+        "Most concurrent generations."
     ),
     setting!(
         "process.queue_max",
@@ -320,13 +320,13 @@ pub(super) const KEYS: &[Key] = &[
             max: 1 << 20
         },
         process.queue_max,
-        "Requests that wait for their turn; the next one is told to come back later."
+        "Most requests queued for generation."
     ),
     setting!(
         "process.response_cache",
         Kind::Flag,
         process.response_cache,
-        "Whether whole answers are kept and given again."
+        "Cache whole responses."
     ),
     setting!(
         "process.response_ttl",
@@ -335,7 +335,7 @@ pub(super) const KEYS: &[Key] = &[
             max_ms: 365 * 86_400 * 1_000
         },
         process.response_ttl,
-        "How long a kept answer is good for."
+        "TTL of a cached response."
     ),
     setting!(
         "process.session_ttl",
@@ -344,75 +344,75 @@ pub(super) const KEYS: &[Key] = &[
             max_ms: 365 * 86_400 * 1_000
         },
         process.session_ttl,
-        "How long what was said in a conversation is kept after its last message."
+        "TTL of a conversation, from its last message."
     ),
     setting!(
         "process.default_max_length",
         count(10_000),
         process.default_max_length,
-        "Tokens generated when the request does not say."
+        "Default number of tokens to generate."
     ),
     setting!(
         "process.max_length_max",
         count(1 << 20),
         process.max_length_max,
-        "The most tokens a request may ask for."
+        "Most tokens a request may generate."
     ),
     setting!(
         "process.text_chars_max",
         count(1 << 30),
         process.text_chars_max,
-        "The longest text of a request, in characters."
+        "Longest request text, in characters."
     ),
     bytes!(
         "limits.body_bytes_max",
         1 << 10,
         4 << 30,
         limits.body_bytes_max,
-        "The largest request body."
+        "Largest request body."
     ),
     bytes!(
         "limits.upload_bytes_max",
         1 << 10,
         4 << 30,
         limits.upload_bytes_max,
-        "The largest body of an HTTP request that stores blocks. If only limits.body_bytes_max is set, it has that value."
+        "Largest HTTP body that stores blocks. If only limits.body_bytes_max is set, it has that value."
     ),
     setting!(
         "limits.requests_concurrent_max",
         count(1 << 20),
         limits.requests_concurrent_max,
-        "Requests a door works on at the same time."
+        "Most concurrent requests per listener."
     ),
     setting!(
         "limits.connections_max",
         count(1 << 20),
         limits.connections_max,
-        "Connections a door keeps open, idle ones included."
+        "Most connections per listener, including idle ones."
     ),
     setting!(
         "limits.request_timeout",
         TIME,
         limits.request_timeout,
-        "The longest a request may take from its head to the end of its answer."
+        "Time limit from request headers to the end of the response."
     ),
     setting!(
         "limits.header_timeout",
         TIME,
         limits.header_timeout,
-        "The longest a client may take to send a request's head."
+        "Time limit for sending request headers."
     ),
     setting!(
         "limits.shutdown_timeout",
         TIME,
         limits.shutdown_timeout,
-        "How long a stopping node waits for requests it has begun."
+        "At shutdown, time limit for requests in progress."
     ),
     setting!(
         "limits.drain_timeout",
         TIME,
         limits.drain_timeout,
-        "How long a stopping member of a cluster hands its slots over, before it closes its doors."
+        "At shutdown, time limit for handing slots to other members."
     ),
     setting!(
         "limits.shutdown_delay",
@@ -421,67 +421,67 @@ pub(super) const KEYS: &[Key] = &[
             max_ms: HALF_DAY_MS
         },
         limits.shutdown_delay,
-        "How long at least a stopping node says on /readyz that it is not ready and serves on; 5s where a load balancer or Kubernetes looks at that."
+        "At shutdown, minimum time to keep serving while /readyz fails."
     ),
     setting!(
         "limits.rates",
         Kind::Flag,
         limits.rates,
-        "Whether the rates below are held to; see docs/limits.md."
+        "Enforce rate limits; see docs/limits.md."
     ),
     setting!(
         "limits.service_rate",
         Kind::Rate,
         limits.service_rate,
-        "Requests of one client at a service's door, over the whole cluster."
+        "Cluster-wide rate per client on a service listener."
     ),
     setting!(
         "limits.engine_rate",
         Kind::Rate,
         limits.engine_rate,
-        "Requests of one client at the main door's routes to the model, over the whole cluster."
+        "Cluster-wide rate per client on the main listener's model routes."
     ),
     setting!(
         "limits.block_rate",
         Kind::Rate,
         limits.block_rate,
-        "Requests of one client at the main door's routes to blocks and entries, over the whole cluster."
+        "Cluster-wide rate per client for blocks and entries."
     ),
     setting!(
         "limits.admin_rate",
         Kind::Rate,
         limits.admin_rate,
-        "Requests of one client at the admin door, over the whole cluster."
+        "Cluster-wide rate per client on the admin listener."
     ),
     setting!(
         "limits.proof_rate",
         Kind::Rate,
         limits.proof_rate,
-        "Wrong tokens and signatures of one address that a node looks at, also where limits.rates is off; see docs/security.md."
+        "Failed authentications per address and node; applies even without limits.rates."
     ),
     setting!(
         "service_doors.open",
         Kind::Flag,
         service_doors.open,
-        "Open a door of its own for every service that has a profile: the six built-in ones on ports 8000 to 8005."
+        "Open a listener for each service that has a profile."
     ),
     setting!(
         "service_doors.host",
         Kind::Host,
         service_doors.host,
-        "The address on which the doors of services listen; away from this machine callers must prove who they are; see docs/security.md."
+        "Address of the service listeners; any but loopback requires authentication."
     ),
     setting!(
         "service_doors.profiles",
         Kind::Path,
         service_doors.profiles,
-        "A folder of service profiles (YAML), one a service: each adds a service, or replaces the one of its name; see docs/services.md."
+        "Directory of YAML profiles that add or replace services; see docs/services.md."
     ),
     setting!(
         "log.format",
         Kind::Choice(&["auto", "text", "json"]),
         log.format,
-        "`auto` is text on a terminal and JSON elsewhere."
+        "`text`, `json`, or `auto`: text on a terminal, otherwise JSON."
     ),
     setting!(
         "log.level",

@@ -45,18 +45,18 @@ const KEYS: &[ServiceKey] = &[
         "share_group",
         Kind::Name,
         share_group,
-        "Services of one share group reuse each other's blocks; a service without one shares with nobody."
+        "Services in the same group share blocks."
     ),
     setting!(
         "strategy",
         Kind::Choice(STRATEGIES),
         strategy,
-        "How the service's blocks are stored and which of them go first, whatever the node says."
+        "Overrides cache.strategy."
     ),
     ServiceKey {
         word: "error_max",
         kind: Kind::Ratio { min: 0.0, max: 1.0 },
-        doc: "The relative error of the attention output that the service accepts where blocks are quantized: 0.02 without it, 0 for none.",
+        doc: "Accepted relative error of the attention output when quantizing. Default: 0.02; 0 is lossless.",
         get: |service| service.options.error_ppm.map(share).to_value(),
         set: |service, value| {
             service.options.error_ppm = Option::from_value(value)?.map(millionths);
@@ -67,24 +67,24 @@ const KEYS: &[ServiceKey] = &[
         "compress",
         Kind::Flag,
         options.compress,
-        "As cache.compress, for this service and beside any strategy of its own."
+        "Overrides cache.compress."
     ),
     setting!(
         "quantize",
         Kind::Flag,
         options.quantize,
-        "As cache.quantize, for this service and beside any strategy of its own."
+        "Overrides cache.quantize."
     ),
     setting!(
         "quantization_bits",
         QUANTIZATION_BITS,
         options.bits,
-        "As cache.quantization_bits, for this service; the node's bits and ratio do not count for it then."
+        "Overrides cache.quantization_bits and cache.compression_ratio."
     ),
     ServiceKey {
         word: "compression_ratio",
         kind: COMPRESSION_RATIO,
-        doc: "As cache.compression_ratio, for this service; the node's bits and ratio do not count for it then.",
+        doc: "Overrides cache.compression_ratio and cache.quantization_bits.",
         get: |service| service.options.ratio_ppm.map(share).to_value(),
         set: |service, value| {
             service.options.ratio_ppm = Option::from_value(value)?.map(millionths);
@@ -95,7 +95,7 @@ const KEYS: &[ServiceKey] = &[
         "prefetch_blocks",
         PREFETCH_BLOCKS,
         options.prefetch_blocks,
-        "As cache.prefetch_blocks, for this service, on a node that reads ahead at all."
+        "Overrides cache.prefetch_blocks, unless read-ahead is off."
     ),
     setting!(
         "port",
@@ -104,25 +104,25 @@ const KEYS: &[ServiceKey] = &[
             max: 65_535
         },
         port,
-        "Where the service's own door listens, on service_doors.host; 0 takes a free port. Only a service with a profile has a door."
+        "Listener port of a service with a profile; 0 picks a free one."
     ),
     setting!(
         "response_ttl",
         TIME,
         response_ttl,
-        "How long the service's kept answers are good for; as process.response_ttl without it."
+        "Overrides process.response_ttl."
     ),
     setting!(
         "priority",
         Kind::Choice(PRIORITIES),
         priority,
-        "The place in the queue of the service's generations, where a request does not say: critical, high, normal, low or background. Without a weight it gives that too: 400, 200, 100, 50 or 25."
+        "Default request priority: critical, high, normal, low or background."
     ),
     setting!(
         "requests_concurrent_max",
         count(1 << 20),
         requests_concurrent_max,
-        "Requests that the service works on at the same time on one node; the next one is told to come back later."
+        "Most concurrent requests per node."
     ),
     ServiceKey {
         word: "bytes_max",
@@ -130,7 +130,7 @@ const KEYS: &[ServiceKey] = &[
             min: 0,
             max: BYTES_MAX,
         },
-        doc: "The service's quota in bytes of blocks and entries, in the whole cluster; beyond it its own oldest go. `ultrakv quota` replaces it.",
+        doc: "Cluster-wide quota for blocks and entries; `ultrakv quota` overrides it.",
         get: |service| service.bytes_max.map_or(Value::Absent, Value::Bytes),
         set: |service, value| {
             service.bytes_max = Some(ByteCount::from_value(value)?.0);
@@ -144,43 +144,43 @@ const KEYS: &[ServiceKey] = &[
             max: 1 << 48
         },
         tokens_max,
-        "The service's quota in tokens of cached blocks, in the whole cluster."
+        "Cluster-wide quota of cached tokens."
     ),
     setting!(
         "rate",
         Kind::Rate,
         rate,
-        "Requests of one client of the service, such as `100/minute`, over the whole cluster, whatever the door's own rate is."
+        "Cluster-wide rate per client, such as `100/minute`; overrides the listener's."
     ),
     setting!(
         "weight",
         count(1 << 16),
         weight,
-        "The service's part of the generation slots when several services want them; 100 without it."
+        "Share of generation capacity. Default: 100, or by priority 400, 200, 100, 50 or 25."
     ),
     setting!(
         "wait_max",
         TIME,
         wait_max,
-        "The longest wait for a generation slot that the service's callers are let in with, as it is foreseen; without it 5s for a service with a profile, and no bound for others. See docs/limits.md."
+        "Longest predicted queue wait to admit. Default: 5s with a profile, otherwise unlimited."
     ),
     setting!(
         "allow",
         Kind::Networks,
         allow,
-        "Networks that the service's callers may be in, at whichever door, such as 10.0.0.0/8; every network that the door answers without it."
+        "Allowed client networks, on every listener. Default: all."
     ),
     setting!(
         "deny",
         Kind::Networks,
         deny,
-        "Networks that the service's callers may not be in, at whichever door."
+        "Refused client networks, on every listener."
     ),
     setting!(
         "webhook",
         Kind::Name,
         webhook,
-        "A target of outbound.targets with a secret_file, which is told of every task of the service that ends; see docs/outbound.md."
+        "Outbound target, with a secret_file, to notify when a task ends."
     ),
 ];
 

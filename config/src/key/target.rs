@@ -44,38 +44,38 @@ pub(crate) const TARGET_KEYS: &[TargetKey] = &[
     word!(
         url,
         Kind::Url,
-        "Where the server is, such as `https://models.example.com/llama`; calls go below this path and nowhere else. See docs/outbound.md."
+        "Base URL; calls stay below it. See docs/outbound.md."
     ),
     word!(
         networks,
         Kind::Networks,
-        "Networks that are not public and in which it may lie, such as `10.0.0.0/8`; an address or `localhost` in the url needs none."
+        "Private networks that its host name may resolve to."
     ),
     word!(
         token_file,
         Kind::Path,
-        "A file with the token that the server is shown (`Authorization: Bearer`)."
+        "File with the bearer token to send."
     ),
     word!(
         secret_file,
         Kind::Path,
-        "A file with the secret that messages to it are signed with, `whsec_…`; two lines while receivers change from one to the other."
+        "File with the signing secret (`whsec_…`); two lines during rotation."
     ),
     word!(
         timeout,
         TIME,
-        "The longest it may be silent: until the head of an answer, and between two pieces of one."
+        "Longest wait for response headers or the next part of the body."
     ),
     word!(
         retries,
         Kind::Count { min: 0, max: 10 },
-        "How often a call is sent again where a repeat is harmless."
+        "Retries of a call that is safe to repeat."
     ),
-    word!(calls_max, count(1 << 16), "Calls at the same time."),
+    word!(calls_max, count(1 << 16), "Most concurrent calls."),
     word!(
         system,
         Kind::Flag,
-        "Whether callers may name it, at any path below its url: as a system of the Integration System, in steps of workflows, and for webhooks."
+        "Let clients use it in routed calls, workflow steps and webhooks."
     ),
     TargetKey {
         word: "answer_bytes_max",
@@ -83,7 +83,7 @@ pub(crate) const TARGET_KEYS: &[TargetKey] = &[
             min: 1 << 10,
             max: BYTES_MAX,
         },
-        doc: "The longest answer that is taken.",
+        doc: "Largest response.",
         get: |target| Value::Bytes(target.answer_bytes_max),
         set: |target, value| {
             target.answer_bytes_max = ByteCount::from_value(value)?.0;
