@@ -116,8 +116,9 @@ fn made(expression: &Expr) -> Option<Made> {
             Expr::MethodCall(call) => {
                 // A hint that is put together says more than can stand here.
                 let said = call.args.first();
-                let said =
-                    said.map(|said| text(said).unwrap_or_else(|| "as its hint says".to_owned()));
+                let said = said.map(|said| {
+                    text(said).unwrap_or_else(|| "as given in the response".to_owned())
+                });
                 match call.method.to_string().as_str() {
                     "hint" => hint = hint.or(said),
                     "documented_as" => documented = documented.or(said),
@@ -432,13 +433,12 @@ fn chapter(kinds: &Kinds) -> String {
     }
     format!(
         "# Errors\n\n\
-         Every error is `application/problem+json` with a stable `code` for programs, a `hint` for people, and the `documented_code` that the\n\
-         original system had for such a thing. OpenAI's routes answer OpenAI's error object, with the same `code`. Both speak Spanish where\n\
-         `Accept-Language` prefers it to English: `gateway/core/src/problem/spanish.txt` has a line for every code.\n\n\
-         This chapter is made from the sources: `{WRITE}=1 cargo test -p ultrakv-gateway-core --lib the_chapter_on_errors` writes it, and without\n\
-         the variable the test fails when it is stale. Braces stand for what is filled in.\n\n\
-         ## Ours\n\n| code | status | documented | what to do |\n|---|---|---|---|\n{rows}\n\
-         ## Documented\n\n| code | meaning | ours |\n|---|---|---|\n{documented}"
+         Errors are `application/problem+json` with a stable `code`, a `hint`, and the original system's code in `documented_code`.\n\
+         The OpenAI routes return OpenAI's error object with the same `code`. Text analysis, exports and tasks have\n\
+         [further codes](services.md#errors). Braces mark values that are filled in.\n\n\
+         This page is generated: `{WRITE}=1 cargo test -p ultrakv-gateway-core --lib the_chapter_on_errors`.\n\n\
+         ## Codes\n\n| code | status | original | what to do |\n|---|---|---|---|\n{rows}\n\
+         ## Codes of the original system\n\n| original | meaning | codes |\n|---|---|---|\n{documented}"
     )
 }
 
