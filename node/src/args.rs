@@ -32,8 +32,8 @@ Exit status:
   0  done
   1  the operation failed
   2  wrong usage or settings
-  3  cannot connect, or no answer in time
-  4  not let in (token missing or wrong)
+  3  cannot connect, or timed out
+  4  not authorized (token missing or wrong)
   5  reached, but unhealthy";
 
 /// A distributed KV cache for transformer inference.
@@ -48,18 +48,18 @@ Exit status:
     after_long_help = EXIT_STATUS,
     after_help = "\
 Examples:
-  ultrakv demo                                   see a cluster reuse, lose a node and grow, in a minute
-  ultrakv demo --services                        see what the business services answer and what the cache saves them
+  ultrakv demo                                   watch a cluster reuse a prefix, lose a node and grow
+  ultrakv demo --services                        try the business services
   ultrakv start                                  a node on 127.0.0.1:7800, admin on 127.0.0.1:7801
-  ultrakv start --config kv.yaml --model ./llama serve a Hugging Face folder
-  ultrakv start --model HuggingFaceTB/SmolLM2-135M-Instruct    serve a model by its name, fetched when it is not here
-  ultrakv config check --config kv.yaml          every problem, with file, line and advice
-  ultrakv stats -o json                          the figures of a running node
-  ultrakv policy                                 which blocks would go next, and why
-  ultrakv lab replay trace.jsonl                 what each policy would have kept of a trace
+  ultrakv start --config kv.yaml --model ./llama serve a Hugging Face model directory
+  ultrakv start --model HuggingFaceTB/SmolLM2-135M-Instruct    download and serve a model
+  ultrakv config check --config kv.yaml          list all problems, with file and line
+  ultrakv stats -o json                          statistics of a running node
+  ultrakv policy                                 which blocks would be evicted next, and why
+  ultrakv lab replay trace.jsonl                 compare eviction policies on a trace
   ultrakv start --certs node-1 --data data --found    the first node of a cluster
-  ultrakv cluster layout                         which member has which part of the slots
-  ultrakv token create ci --scope default:write  a token for a caller"
+  ultrakv cluster layout                         slots per member
+  ultrakv token create ci --scope default:write  create a token for a client"
 )]
 pub(crate) struct Arguments {
     /// What to do.
@@ -72,45 +72,44 @@ pub(crate) struct Arguments {
 pub(crate) enum Command {
     /// Start a node and serve until SIGTERM or Ctrl-C.
     Start(StartArguments),
-    /// Start three nodes, send them real requests, kill one, add a fourth, show what was reused and kept, stop them; or have
-    /// them show the business services.
+    /// Run a local cluster that reuses a prefix, loses a node and adds one.
     Demo(DemoArguments),
-    /// Print the figures of a running node.
+    /// Print the statistics of a running node.
     Stats(ClientArguments),
-    /// Ask a running node whether it is well.
+    /// Check the health of a running node.
     Health(HealthArguments),
     /// List the business services and their routes, or print the profile of one.
     Services(ServicesArguments),
-    /// Check, show, plan or describe settings.
+    /// Check and show settings, or plan memory.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Make the authority of a cluster and the certificates of its nodes.
+    /// Create a cluster's CA and node certificates.
     #[command(subcommand)]
     Certs(CertsCommand),
-    /// Show the cluster and its slots, and follow the jobs that move them.
+    /// Show cluster status and slots, and manage the jobs that move slots.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Let nodes join, drain, leave, or be forgotten.
+    /// Add, drain and remove nodes.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Make, list and revoke the tokens that let callers in.
+    /// Manage access tokens and users.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Print each shard's policy and the blocks that would go next, and why.
+    /// Show each shard's eviction policy and its next victims.
     Policy(PolicyArguments),
-    /// Print how one block or entry stands among those that may go, and why.
+    /// Explain the eviction status of one block or entry.
     Explain(ExplainArguments),
-    /// Print what services may use of the cache and what they use, and change it.
+    /// Show or change service quotas.
     #[command(subcommand)]
     Quota(QuotaCommand),
-    /// Print or change how much a running node may use.
+    /// Show or change a running node's memory budget.
     Budget(BudgetArguments),
-    /// Print or change how the blocks of a service are stored.
+    /// Show or change a service's eviction and encoding strategy.
     Strategy(StrategyArguments),
-    /// Fetch models by their names before nodes need them.
+    /// Download models from the Hugging Face hub.
     #[command(subcommand)]
     Model(ModelCommand),
-    /// Replay and make traces, measure codecs; needs no running node.
+    /// Generate and replay traces, and measure codecs, without a running node.
     #[command(subcommand)]
     Lab(LabCommand),
 }
@@ -127,7 +126,7 @@ pub(crate) struct SettingsArguments {
         value_delimiter = ','
     )]
     pub(crate) files: Vec<PathBuf>,
-    /// A file of NAME=value lines; may be repeated. The process's own variables win over it.
+    /// A file of NAME=value lines; may be repeated. Environment variables override it.
     #[arg(
         long = "env-file",
         value_name = "FILE",
@@ -138,33 +137,31 @@ pub(crate) struct SettingsArguments {
     /// One setting, such as `cache.bytes_max=2GiB`; may be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Where the main HTTP door listens [setting http.bind].
+    /// Address of the main listener [setting http.bind].
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) http: Option<String>,
-    /// Where the admin door listens [setting admin.bind].
+    /// Address of the admin listener [setting admin.bind].
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) admin: Option<String>,
-    /// Open the doors of the business services too, on ports 8000 to 8005 [setting service_doors.open].
+    /// Also serve the business services, on ports 8000 to 8005 [setting service_doors.open].
     #[arg(long)]
     pub(crate) services: bool,
-    /// A model folder in the Hugging Face layout, or a model's name on the hub, such as org/name or org/name@revision
-    /// [setting model.folder].
+    /// A Hugging Face model directory, or org/name or org/name@revision on the hub [setting model.folder].
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<String>,
-    /// The folder that `ultrakv certs node` made: be a member of a cluster [setting cluster.certs].
+    /// Directory from `ultrakv certs node`; enables clustering [setting cluster.certs].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) certs: Option<String>,
-    /// The folder of the node's own that outlives the process [setting node.data].
+    /// Directory for cluster metadata [setting node.data].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: Option<String>,
-    /// Members to ask for admission while the data folder knows no cluster; separated by commas or blanks
-    /// [setting cluster.join].
+    /// Cluster addresses of seed members, used while the data directory holds no cluster [setting cluster.join].
     #[arg(long, value_name = "HOST:PORT", num_args = 1.., value_delimiter = ',')]
     pub(crate) join: Vec<String>,
-    /// Found a cluster while the data folder knows none, nor those in --join do [setting cluster.found].
+    /// Create a cluster if neither the data directory nor the --join seeds have one [setting cluster.found].
     #[arg(long)]
     pub(crate) found: bool,
-    /// Text or JSON lines; text on a terminal and JSON elsewhere without it [setting log.format].
+    /// Log format. The default is text on a terminal, otherwise JSON [setting log.format].
     #[arg(long, value_name = "auto|text|json")]
     pub(crate) log_format: Option<String>,
     /// error, warn, info, debug, trace, or directives [setting log.level].
@@ -181,18 +178,17 @@ Examples:
   ultrakv start --http 127.0.0.1:0 --admin 127.0.0.1:0 --announce /run/ultrakv.json
   ultrakv start --services                                          with the six business services on 8000 to 8005
   ultrakv start --certs node-1 --data /var/lib/ultrakv --found      the first node of a cluster
-  ultrakv start --certs node-2 --data /var/lib/ultrakv --join 10.0.0.1:7802      every other one
+  ultrakv start --certs node-2 --data /var/lib/ultrakv --join 10.0.0.1:7802      each further node
 
-SIGTERM or Ctrl-C: the node turns unready, hands its slots to other members within
-limits.drain_timeout, serves on for limits.shutdown_delay at least, takes no new
-connections, finishes what it has begun within limits.shutdown_timeout and stops.
-A second signal ends it at once.")]
+On SIGTERM or Ctrl-C the node reports not ready and hands its slots to other members
+(limits.drain_timeout). It keeps serving for at least limits.shutdown_delay, then
+refuses new connections and finishes its requests (limits.shutdown_timeout).
+A second signal stops it at once.")]
 pub(crate) struct StartArguments {
     /// Settings.
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
-    /// Write `{"http", "admin", "pid", "node_id"}`, a member's "cluster" and "bulk", and the doors of "services", to this file
-    /// once the node is ready.
+    /// Once ready, write the node's addresses, process id and node id to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub(crate) announce: Option<PathBuf>,
     /// Stop when stdin closes, so that the node cannot outlive whoever started it.
@@ -205,7 +201,7 @@ pub(crate) struct StartArguments {
 #[command(after_help = "\
 Examples:
   ultrakv services                                       every service, its port and its routes
-  ultrakv services gamma_app > profiles/gamma_app.yaml   its profile, to begin one of your own with
+  ultrakv services gamma_app > profiles/gamma_app.yaml   its profile, as a template for your own
   ultrakv services --set service_doors.profiles=profiles    with the profiles of a folder")]
 pub(crate) struct ServicesArguments {
     /// Print the profile of this service.
@@ -213,7 +209,7 @@ pub(crate) struct ServicesArguments {
     /// Settings.
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
-    /// How the list is written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -230,26 +226,25 @@ pub(crate) struct ServicesArguments {
 #[command(after_help = "\
 Examples:
   ultrakv demo
-  ultrakv demo --services    the six business services at the doors of three nodes, and everything that they document asked for
+  ultrakv demo --services    call every route of the six business services on three nodes
   ultrakv demo --keep        leave the nodes up until Ctrl-C, and print where they listen
-  ultrakv demo --model HuggingFaceTB/SmolLM2-135M-Instruct    with a small model, whose text is language; a folder will do too
+  ultrakv demo --model HuggingFaceTB/SmolLM2-135M-Instruct    use a small real model
   ultrakv demo -o json
 
-Everything is on this machine, on free ports and in a folder that is removed at the end. With --services the first node has the
-documented ports, 8000 to 8005, unless one of them is taken. Exit status 1 when an answer was wrong, an entry was lost, a request failed,
-or nothing was reused.")]
+The nodes run on this machine, on free ports and in a temporary directory. With --services the
+first node uses ports 8000 to 8005 if they are free. The exit status is 1 if a response was wrong,
+an entry was lost, a request failed, or nothing was reused.")]
 pub(crate) struct DemoArguments {
-    /// A model folder in the Hugging Face layout, or a model's name on the hub, loaded by each of the four nodes; the built-in
-    /// model, a very small one, without it.
+    /// A model directory or hub name, loaded by each of the four nodes. Default: the built-in toy model.
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<PathBuf>,
-    /// Show the business services instead of a node's death: their routes, and what the cache saves them.
+    /// Show the business services and their cache savings instead of a failover.
     #[arg(long)]
     pub(crate) services: bool,
     /// Leave the nodes up until Ctrl-C, and print where they listen.
     #[arg(long)]
     pub(crate) keep: bool,
-    /// How the result is written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -268,7 +263,7 @@ Examples:
   ultrakv stats
   ultrakv stats --url http://10.0.0.7:7800 --token-file token -o json")]
 pub(crate) struct ClientArguments {
-    /// The node's main HTTP door.
+    /// URL of the node's main listener.
     #[arg(
         long,
         value_name = "URL",
@@ -282,10 +277,10 @@ pub(crate) struct ClientArguments {
     /// Whom to believe.
     #[command(flatten)]
     pub(crate) trust: TrustArguments,
-    /// How long to wait for the answer.
+    /// Timeout for the response.
     #[arg(long, value_name = "TIME", env = "ULTRAKV_TIMEOUT", default_value = "5s", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
-    /// How the answer is written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -302,16 +297,16 @@ pub(crate) struct ClientArguments {
 #[command(after_help = "\
 Examples:
   ultrakv health                                   exit 0 when healthy, 5 when not, 3 when unreachable
-  ultrakv health --ready                           asks the admin door's /readyz, with every check
+  ultrakv health --ready                           show every check of /readyz
   ultrakv health --ready --admin-url http://127.0.0.1:7801")]
 pub(crate) struct HealthArguments {
     /// How to reach the node.
     #[command(flatten)]
     pub(crate) client: ClientArguments,
-    /// Ask whether the node should be sent requests: /readyz of the admin door.
+    /// Check readiness, at /readyz on the admin listener.
     #[arg(long)]
     pub(crate) ready: bool,
-    /// The node's admin door, for --ready.
+    /// URL of the node's admin listener, for --ready.
     #[arg(
         long,
         value_name = "URL",
@@ -328,7 +323,7 @@ pub(crate) enum ConfigCommand {
     Check(ConfigArguments),
     /// Print the effective settings, each with where it was set.
     Show(ConfigShowArguments),
-    /// Print the memory that numbers of tokens take for a model.
+    /// Print the memory that a model needs for various token counts.
     Plan(PlanArguments),
     /// Print the JSON schema of a settings file.
     Schema,
@@ -340,7 +335,7 @@ pub(crate) struct ConfigArguments {
     /// Settings.
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
-    /// How the result is written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -358,7 +353,7 @@ pub(crate) struct ConfigShowArguments {
     /// Settings.
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
-    /// `yaml` is a file that loads to the same settings; `json` has the origin of each value as data.
+    /// `yaml` can be loaded as a settings file; `json` lists each value with its origin.
     #[arg(short, long, alias = "format", value_enum, default_value_t)]
     pub(crate) output: ShowOutput,
 }
@@ -367,7 +362,7 @@ pub(crate) struct ConfigShowArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ultrakv config plan                              the model of the settings
+  ultrakv config plan                              for the configured model
   ultrakv config plan --model-dir ./llama --config kv.yaml
   ultrakv config plan --model-dir HuggingFaceTB/SmolLM2-135M-Instruct
   ultrakv config plan --layers 32 --kv-heads 32 --head-size 128 --dtype float16   a 7B-class model")]
@@ -375,25 +370,25 @@ pub(crate) struct PlanArguments {
     /// Settings.
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
-    /// Read the shape from the config.json of this model folder, or of this model on the hub, whose weights are not fetched.
+    /// Read the shape from this model directory or hub name, without downloading weights.
     #[arg(long, value_name = "MODEL", conflicts_with_all = ["layers", "kv_heads", "head_size"])]
     pub(crate) model_dir: Option<PathBuf>,
     /// Decoder layers.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) layers: Option<u16>,
-    /// Heads of keys and values.
+    /// KV heads.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) kv_heads: Option<u16>,
-    /// Numbers in one head.
+    /// Dimensions per head.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) head_size: Option<u16>,
-    /// How keys and values are stored.
+    /// Data type of keys and values.
     #[arg(long, value_name = "float32|float16|bfloat16")]
     pub(crate) dtype: Option<String>,
-    /// What goes first when room is needed.
+    /// Cache strategy.
     #[arg(long, value_name = "NAME")]
     pub(crate) strategy: Option<String>,
-    /// How the result is written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -408,9 +403,9 @@ pub(crate) struct PlanArguments {
 /// `ultrakv certs`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertsCommand {
-    /// Make the authority of a new cluster: ca.pem, and ca.key, which belongs on no node.
+    /// Create a new cluster's CA: ca.pem and ca.key.
     Init(CertsInitArguments),
-    /// Make the certificate of one node: ca.pem, node.pem and node.key.
+    /// Create one node's certificate: ca.pem, node.pem and node.key.
     Node(CertsNodeArguments),
 }
 
@@ -421,18 +416,18 @@ Examples:
   ultrakv certs init --out ca --cluster blue
   ultrakv certs node --ca ca --out node-1
 
-Whoever holds ca.key can make nodes of this cluster: keep it away from them.")]
+Anyone with ca.key can add nodes to this cluster. Do not copy it to the nodes.")]
 pub(crate) struct CertsInitArguments {
-    /// The folder to write to; it is made when missing.
+    /// Output directory; created if missing.
     #[arg(long, value_name = "FOLDER")]
     pub(crate) out: PathBuf,
     /// The cluster's name: 1 to 63 of a-z, 0-9 and -, beginning with a letter.
     #[arg(long, value_name = "NAME")]
     pub(crate) cluster: String,
-    /// Overwrite files; nodes of the old authority will not be believed any more.
+    /// Overwrite files. Certificates from the old CA will no longer be trusted.
     #[arg(long)]
     pub(crate) force: bool,
-    /// How the result is written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -451,22 +446,22 @@ Examples:
   ultrakv certs node --ca ca --out node-1
   ultrakv certs node --ca ca --out node-1 --id 5b0f... --force     renew, keeping the node's id")]
 pub(crate) struct CertsNodeArguments {
-    /// The authority's folder.
+    /// The CA's directory.
     #[arg(long, value_name = "FOLDER")]
     pub(crate) ca: PathBuf,
-    /// The folder to write to; it is made when missing.
+    /// Output directory; created if missing.
     #[arg(long, value_name = "FOLDER")]
     pub(crate) out: PathBuf,
-    /// The node's id, 32 hexadecimal digits; drawn when left out.
+    /// The node's id, 32 hexadecimal digits. Default: random.
     #[arg(long, value_name = "ID")]
     pub(crate) id: Option<String>,
-    /// For how many days it is valid.
+    /// Validity in days.
     #[arg(long, value_name = "DAYS", default_value_t = NODE_DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub(crate) days: u32,
     /// Overwrite files.
     #[arg(long)]
     pub(crate) force: bool,
-    /// How the result is written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -481,7 +476,7 @@ pub(crate) struct CertsNodeArguments {
 /// How results are written.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Table,
     /// One object: snake_case keys, raw bytes and seconds.

@@ -11,7 +11,7 @@ use super::{Output, TrustArguments};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct AdminArguments {
-    /// The admin door of any member: an address and port, or a URL.
+    /// The admin listener of any member: an address and port, or a URL.
     #[arg(
         long,
         value_name = "ADDRESS",
@@ -19,16 +19,16 @@ pub(crate) struct AdminArguments {
         default_value = "http://127.0.0.1:7801"
     )]
     pub(crate) admin: String,
-    /// A file with the token of the service `admin`: `admin TOKEN` on any line, or the token on the first.
+    /// A file with the admin token: `admin TOKEN` on any line, or the token alone on the first.
     #[arg(long, value_name = "FILE", env = "ULTRAKV_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// Whom to believe.
     #[command(flatten)]
     pub(crate) trust: TrustArguments,
-    /// How long to wait for each answer.
+    /// Timeout for each response.
     #[arg(long, value_name = "TIME", env = "ULTRAKV_TIMEOUT", default_value = "15s", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
-    /// How the answer is written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -43,13 +43,13 @@ pub(crate) struct AdminArguments {
 /// `ultrakv cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Print members, quorum and what is promised; exit 5 without a quorum.
+    /// Print members, quorum and guarantees; exit 5 without a quorum.
     Status(ClusterStatusArguments),
-    /// Print which slots each member has and is to have.
+    /// Print each member's current and target slots.
     Layout(ClusterLayoutArguments),
-    /// Begin to spread the slots as the members' capacities say.
+    /// Redistribute slots in proportion to the members' capacities.
     Rebalance(RebalanceArguments),
-    /// List the jobs that move slots, and those that are over.
+    /// List running and finished jobs.
     Jobs(ClusterJobsArguments),
     /// Print a job, cancel it, throttle it, or wait for it.
     Job(JobArguments),
@@ -82,10 +82,10 @@ pub(crate) struct ClusterJobsArguments {
 /// What commands that begin a job share.
 #[derive(Debug, Args)]
 pub(crate) struct JobOptions {
-    /// The most that each node moves a second for it, such as 20MiB; the nodes' cluster.move_bytes_per_second without it.
+    /// Bytes per second that each node may send, such as `20MiB`. Default: `cluster.move_bytes_per_second`.
     #[arg(long, value_name = "BYTES", value_parser = throttle)]
     pub(crate) throttle: Option<Throttle>,
-    /// Wait until the job is over, with its progress on stderr; exit 1 unless it is done. Ctrl-C leaves it running.
+    /// Wait for the job, showing progress on stderr; exit 1 if it fails or is cancelled. Ctrl-C leaves it running.
     #[arg(long)]
     pub(crate) wait: bool,
 }
@@ -109,21 +109,21 @@ pub(crate) struct RebalanceArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ultrakv cluster job 3f0b                      the beginning of an id will do
+  ultrakv cluster job 3f0b                      a prefix of the id is enough
   ultrakv cluster job 3f0b --wait
   ultrakv cluster job 3f0b --cancel
   ultrakv cluster job 3f0b --throttle 5MiB      --throttle none lifts it")]
 pub(crate) struct JobArguments {
-    /// The job's id, or as much of its beginning as no other job has.
+    /// The job's id, or a unique prefix of it.
     #[arg(value_name = "ID")]
     pub(crate) id: String,
-    /// End it: a rebalance stops where it is, a join or a drain is undone.
+    /// Cancel the job. A rebalance stops where it is; a join or drain is undone.
     #[arg(long, conflicts_with_all = ["throttle", "wait"])]
     pub(crate) cancel: bool,
-    /// The most that each node moves a second for it; `none` is the nodes' own setting.
+    /// Bytes per second that each node may send; `none` restores the nodes' setting.
     #[arg(long, value_name = "BYTES", value_parser = throttle)]
     pub(crate) throttle: Option<Throttle>,
-    /// Wait until it is over, with its progress on stderr; exit 1 unless it is done.
+    /// Wait for the job, showing progress on stderr; exit 1 if it fails or is cancelled.
     #[arg(long)]
     pub(crate) wait: bool,
     /// How to reach the cluster.
@@ -134,13 +134,13 @@ pub(crate) struct JobArguments {
 /// `ultrakv node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Let the asked node ask members for admission to their cluster.
+    /// Make the node at --admin join a cluster.
     Join(NodeJoinArguments),
-    /// Give a member's slots to the others, so that it can be stopped for good.
+    /// Move a member's slots to the others, so that it can be removed.
     Drain(NodeDrainArguments),
-    /// Let a drained member leave the cluster.
+    /// Remove a drained member from the cluster.
     Leave(NodeLeaveArguments),
-    /// Take a member that is down for good out of the cluster; what only it held is lost.
+    /// Remove a member that is permanently down. Data that only it held is lost.
     Forget(NodeForgetArguments),
 }
 
@@ -148,13 +148,13 @@ pub(crate) enum NodeCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ultrakv node join node-1:7802                              the asked node is on this machine
+  ultrakv node join node-1:7802                              for a node on this machine
   ultrakv node join node-1:7802 node-2:7802 --admin 10.0.0.9:7801 --wait
 
-The node must have been started with cluster.certs and node.data. Its settings can say the same
-(cluster.join, `ultrakv start --join`), and then it joins by itself.")]
+The node must have been started with cluster.certs and node.data. A node started with
+cluster.join or --join does not need this command.")]
 pub(crate) struct NodeJoinArguments {
-    /// What members advertise (cluster.bind, not their HTTP doors); the first that answers is joined.
+    /// Cluster addresses of members (cluster.bind, not HTTP). The first that responds is used.
     #[arg(value_name = "SEED", required = true, value_delimiter = ',')]
     pub(crate) seeds: Vec<String>,
     /// Wait until the node has its slots.
@@ -169,17 +169,17 @@ pub(crate) struct NodeJoinArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ultrakv node drain --wait                     the asked node itself
-  ultrakv node drain node-3 --leave --wait      by name, and out of the cluster afterwards
+  ultrakv node drain --wait                     the node at --admin
+  ultrakv node drain node-3 --leave --wait      drain it, then remove it
   ultrakv node drain 5b0f1c2d3e4f5a6b7c8d9e0f1a2b3c4d --throttle 20MiB
 
-A drained member forwards what others own until it is stopped. A restart needs no drain: a node
-that is stopped with SIGTERM hands its slots over by itself.")]
+A drained member forwards requests until it is stopped. A restart needs no drain, because a node
+hands over its slots on SIGTERM.")]
 pub(crate) struct NodeDrainArguments {
-    /// The member: its id, or its name where no other has it. The asked node without it.
+    /// The member's id or unique name. Default: the node at --admin.
     #[arg(value_name = "NODE")]
     pub(crate) node: Option<String>,
-    /// Let it leave the cluster once it is drained.
+    /// Remove it from the cluster once it is drained.
     #[arg(long)]
     pub(crate) leave: bool,
     /// The job.
@@ -193,7 +193,7 @@ pub(crate) struct NodeDrainArguments {
 /// `ultrakv node leave`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeLeaveArguments {
-    /// The member: its id, or its name where no other has it. The asked node without it.
+    /// The member's id or unique name. Default: the node at --admin.
     #[arg(value_name = "NODE")]
     pub(crate) node: Option<String>,
     /// How to reach the cluster.
@@ -204,11 +204,10 @@ pub(crate) struct NodeLeaveArguments {
 /// `ultrakv node forget`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A member that comes back needs nothing of this. Forget one only when its disk is gone: entries of
-which it had the only copy are lost, and it can come back only as a new member, with an empty
-node.data.")]
+Do not use this for a member that will restart. Entries that only it held are lost, and it can
+return only as a new member, with an empty node.data.")]
 pub(crate) struct NodeForgetArguments {
-    /// The member: its id, or its name where no other has it.
+    /// The member's id or unique name.
     #[arg(value_name = "NODE")]
     pub(crate) node: String,
     /// How to reach the cluster.

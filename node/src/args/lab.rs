@@ -7,10 +7,10 @@ use ultrakv_lab::command::{GenerateArgs, ReplayArgs};
 /// `ultrakv lab`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum LabCommand {
-    /// Replay a trace through policies, and print what each would have kept, beside the offline optimum.
+    /// Replay a trace and compare eviction policies with the offline optimum.
     Replay(ReplayArgs),
-    /// Make a trace from a seed: chats, agents, templates, documents, phases, scans.
+    /// Generate a trace from a seed: chats, agents, templates, documents, phases, scans.
     Generate(GenerateArgs),
-    /// Measure every rung of the codec ladder: error of the attention output, ratio, speed; and whether contracts hold.
+    /// Measure each codec's error, ratio and speed, and check error contracts.
     Codecs(CodecsArgs),
 }

@@ -8,7 +8,7 @@ use crate::hub::ModelName;
 /// `ultrakv model`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ModelCommand {
-    /// Fetch a model before it is needed, and print the folder that it lies in.
+    /// Download a model and print its directory.
     Pull(ModelPullArguments),
 }
 
@@ -17,17 +17,17 @@ pub(crate) enum ModelCommand {
 #[command(after_help = "\
 Examples:
   ultrakv model pull HuggingFaceTB/SmolLM2-135M-Instruct
-  ultrakv model pull HuggingFaceTB/SmolLM2-135M-Instruct@main -o json      with the commit that main is at
-  HF_HOME=/models ultrakv model pull HuggingFaceTB/SmolLM2-135M-Instruct   into a folder for machines without a network
+  ultrakv model pull HuggingFaceTB/SmolLM2-135M-Instruct@main -o json      also print the commit
+  HF_HOME=/models ultrakv model pull HuggingFaceTB/SmolLM2-135M-Instruct   for machines without a network
 
-What an engine reads is fetched: config.json, the tokenizer, and safetensors. A download that was cut off goes on where it stopped. The
-cache and its variables are those of Python's huggingface_hub: HF_HOME, HF_HUB_CACHE, HF_ENDPOINT, HF_TOKEN, HF_HUB_OFFLINE,
+Downloads config.json, the tokenizer and the safetensors weights. Interrupted downloads resume.
+The cache and its variables are those of Python's huggingface_hub: HF_HOME, HF_HUB_CACHE, HF_ENDPOINT, HF_TOKEN, HF_HUB_OFFLINE,
 HF_HUB_ETAG_TIMEOUT, HF_HUB_DOWNLOAD_TIMEOUT.")]
 pub(crate) struct ModelPullArguments {
-    /// The model's name on the hub; after an @ a branch, a tag or a commit.
+    /// The model's name on the hub, optionally with a branch, tag or commit.
     #[arg(value_name = "ORG/NAME[@REVISION]")]
     pub(crate) name: ModelName,
-    /// How the result is written.
+    /// Output format.
     #[arg(
         short,
         long,

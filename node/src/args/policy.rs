@@ -9,21 +9,21 @@ use super::AdminArguments;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ultrakv policy                    each shard's policy, and the blocks that would go next, and why
+  ultrakv policy                    each shard's policy and next victims
   ultrakv policy --next 100
-  ultrakv policy --classes          what adaptive has learned of each class of blocks, or how selector's candidates do
+  ultrakv policy --classes          adaptive's block classes, or selector's candidates
   ultrakv policy -o json | jq '.shards[].figures'
-  ultrakv policy --set lru          another order on this node until it stops; no block goes
+  ultrakv policy --set lru          switch this node's policy until restart; evicts nothing
 
-The node that is asked answers for its own shards. Looking is no use of a block.")]
+Shows only the shards of the node at --admin. Listing a block does not count as using it.")]
 pub(crate) struct PolicyArguments {
-    /// Blocks of each shard that would go next, up to 256.
+    /// Number of upcoming victims to list per shard, up to 256.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(0..=256))]
     pub(crate) next: u16,
-    /// First give the node another policy, until it stops.
+    /// Switch the node to this policy until it restarts.
     #[arg(long, value_name = "NAME")]
     pub(crate) set: Option<String>,
-    /// Print the policy's classes and other figures too.
+    /// Also print the policy's classes and statistics.
     #[arg(long)]
     pub(crate) classes: bool,
     /// How to reach the node.
@@ -36,19 +36,19 @@ pub(crate) struct PolicyArguments {
 #[command(after_help = "\
 Examples:
   ultrakv budget                    limits and use of each shard
-  ultrakv budget --bytes 2GiB       until the node stops; cache.bytes_max says what it begins with
+  ultrakv budget --bytes 2GiB       until restart, when cache.bytes_max applies again
   ultrakv budget --tokens none
 
-Blocks that no longer fit go at once, and no more than must. Hard pins and kept entries refuse a
-budget that they do not fit.")]
+Blocks that no longer fit are evicted at once. A budget that is too small for the hard pins and
+kept entries is refused.")]
 pub(crate) struct BudgetArguments {
-    /// Bytes of blocks and entries together, such as 2GiB.
+    /// Budget for blocks and entries together, such as `2GiB`.
     #[arg(long, value_name = "BYTES", value_parser = size)]
     pub(crate) bytes: Option<u64>,
-    /// Tokens of blocks; `none` for bytes alone.
+    /// Budget in cached tokens; `none` removes it.
     #[arg(long, value_name = "N", value_parser = tokens)]
     pub(crate) tokens: Option<Tokens>,
-    /// The part of the bytes that entries may take; they keep their share without it.
+    /// Part of the budget available to entries. Default: the same proportion as before.
     #[arg(long, value_name = "BYTES", value_parser = size)]
     pub(crate) entry_bytes: Option<u64>,
     /// How to reach the node.
@@ -78,26 +78,26 @@ fn tokens(text: &str) -> Result<Tokens, String> {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ultrakv strategy bul                     how the blocks of a service are stored
-  ultrakv strategy bul quantized           from now on, on every node, over restarts
+  ultrakv strategy bul                     show the service's strategy
+  ultrakv strategy bul quantized           change it on every node; survives restarts
   ultrakv strategy bul lru --quantize --quantization-bits 4 --error-max 0.3
-  ultrakv strategy bul --reset             as each node's settings say again
+  ultrakv strategy bul --reset             return to each node's settings
 
-A strategy also says which of the service's blocks go first; for all others: `ultrakv policy --set`.")]
+A strategy also sets the service's eviction policy. To change the node's, use `ultrakv policy --set`.")]
 pub(crate) struct StrategyArguments {
     /// The service.
     #[arg(value_name = "SERVICE")]
     pub(crate) service: String,
-    /// lru, lfu, adaptive, compressed or quantized; paged where the node has small pages.
+    /// lru, lfu, adaptive, compressed or quantized; paged if the node's pages are small enough.
     #[arg(value_name = "STRATEGY", conflicts_with = "reset")]
     pub(crate) strategy: Option<String>,
-    /// Store blocks smaller without loss, under any strategy.
+    /// Compress blocks losslessly.
     #[arg(long, requires = "strategy", conflicts_with = "reset")]
     pub(crate) compress: bool,
-    /// Let blocks lose what the service accepts, under any strategy.
+    /// Quantize blocks within the service's accepted error.
     #[arg(long, requires = "strategy", conflicts_with = "reset")]
     pub(crate) quantize: bool,
-    /// Bits of a number, 8 or 4, below which no block goes.
+    /// Fewest bits per number, 8 or 4.
     #[arg(
         long,
         value_name = "BITS",
@@ -105,7 +105,7 @@ pub(crate) struct StrategyArguments {
         conflicts_with = "reset"
     )]
     pub(crate) quantization_bits: Option<u32>,
-    /// Stored bytes over original bytes that are wanted.
+    /// Target ratio of stored to original bytes.
     #[arg(
         long,
         value_name = "RATIO",
@@ -121,7 +121,7 @@ pub(crate) struct StrategyArguments {
         conflicts_with = "reset"
     )]
     pub(crate) error_max: Option<serde_json::Number>,
-    /// Blocks read ahead of a chain that is read piece by piece, at most.
+    /// Most blocks to read ahead in a chain.
     #[arg(
         long,
         value_name = "BLOCKS",
@@ -129,7 +129,7 @@ pub(crate) struct StrategyArguments {
         conflicts_with = "reset"
     )]
     pub(crate) prefetch_blocks: Option<u32>,
-    /// Take back what was ordered.
+    /// Return to the strategy in each node's settings.
     #[arg(long)]
     pub(crate) reset: bool,
     /// How to reach the cluster.
@@ -145,18 +145,18 @@ Examples:
   ultrakv explain prompt-7 --service bul             a block or an entry by its name
   ultrakv explain task-12 --service bul --kind entry
 
-Exit status 1 when there is no such block on the asked node, and no such entry.")]
+The exit status is 1 if the node has no such block and there is no such entry.")]
 pub(crate) struct ExplainArguments {
     /// A block's key (64 hexadecimal digits), or the name of a block or an entry.
     #[arg(value_name = "KEY")]
     pub(crate) key: String,
-    /// Whose name it is; `default` without it.
+    /// The service that owns the name. Default: `default`.
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
     /// The salt that separates names inside the service.
     #[arg(long, value_name = "TEXT")]
     pub(crate) salt: Option<String>,
-    /// What the name stands for; either without it, the block first.
+    /// Whether the name is a block or an entry. Default: a block if there is one.
     #[arg(long, value_enum, value_name = "KIND")]
     pub(crate) kind: Option<ExplainKind>,
     /// How to reach the node.

@@ -7,11 +7,11 @@ use super::AdminArguments;
 /// `ultrakv quota`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum QuotaCommand {
-    /// Print what each service may use in the cluster, and uses on the asked node.
+    /// Print each service's cluster-wide quota and its usage on the node at --admin.
     List(QuotaListArguments),
-    /// Give a service a quota in place of the one that it had.
+    /// Set a service's quota, replacing the previous one.
     Set(QuotaSetArguments),
-    /// Take a service's quota away; that of the settings holds again, if there is one.
+    /// Remove a service's quota. A quota in the settings applies again.
     Remove(QuotaRemoveArguments),
 }
 
@@ -28,10 +28,10 @@ pub(crate) struct QuotaListArguments {
 #[command(after_help = "\
 Examples:
   ultrakv quota set bul --bytes 2147483648 --tokens 200000
-  ultrakv quota set bul --requests 6000          all clients of the service together, a minute
+  ultrakv quota set bul --requests 6000          per minute, for all its clients together
 
-What is not named has no limit. Quotas are for the whole cluster; a service beyond its own loses its least recently used
-blocks, and no other service's.")]
+An omitted option means no limit. Quotas are cluster-wide. A service over its quota loses its own
+least recently used blocks; other services are not affected.")]
 pub(crate) struct QuotaSetArguments {
     /// The service.
     #[arg(value_name = "SERVICE")]
@@ -42,7 +42,7 @@ pub(crate) struct QuotaSetArguments {
     /// Tokens of cached blocks.
     #[arg(long, value_name = "N")]
     pub(crate) tokens: Option<u64>,
-    /// Requests of all its clients together, a minute.
+    /// Requests per minute, for all its clients together.
     #[arg(long, value_name = "N")]
     pub(crate) requests: Option<u64>,
     /// Bytes of hard-pinned blocks.

@@ -11,13 +11,13 @@ use super::AdminArguments;
 /// `ultrakv token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token and print it: this once and never again.
+    /// Create a token and print it. It cannot be shown again.
     Create(TokenCreateArguments),
-    /// List the cluster's tokens: names, scopes and ends.
+    /// List the cluster's tokens: names, scopes and expiry times.
     List(TokenListArguments),
-    /// Print the line that lets somebody sign in with a password, for the file that auth.user_file names.
+    /// Print a line for `auth.user_file` that lets a user log in with a password.
     User(TokenUserArguments),
-    /// Revoke a token; no node lets anybody in with it when this is done.
+    /// Revoke a token, and wait until no node accepts it.
     Revoke(TokenRevokeArguments),
 }
 
@@ -30,16 +30,17 @@ Examples:
   ultrakv token create partner --scope gamma_app:write --tokens 200000/day --bytes 1GiB/day
   ultrakv token create prometheus --scope admin:read > prometheus.token
 
-A scope is SERVICE:read or SERVICE:write, and write includes read. `*` is every service; the admin
-door is the service admin, which `*` does not include. Quotas hold in the whole cluster, each of
-several for itself; in files and signed tokens they stand among the scopes, as rate:60/minute,
-rate:200000tokens/day and rate:1GiB/day. The token goes to stdout, everything else to stderr. The
-first one needs a token of the node's own auth.token_file.")]
+A scope is SERVICE:read or SERVICE:write, and write includes read. `*` means every service except
+admin, which covers the admin listener. Quotas are cluster-wide, and all of them apply. In files and
+JWTs, write them as scopes: rate:60/minute, rate:200000tokens/day, rate:1GiB/day.
+
+Only the token goes to stdout. To create the first one, authenticate with a token from the node's
+auth.token_file.")]
 pub(crate) struct TokenCreateArguments {
-    /// What people call it: letters, digits, `.`, `-` and `_`.
+    /// The token's name: letters, digits, `.`, `-` and `_`.
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
-    /// What it allows; may be repeated.
+    /// A scope to grant; may be repeated.
     #[arg(
         long = "scope",
         value_name = "SERVICE:VERB",
@@ -47,16 +48,16 @@ pub(crate) struct TokenCreateArguments {
         value_delimiter = ','
     )]
     pub(crate) scopes: Vec<String>,
-    /// How often it may be used, such as 60/minute, in place of what doors and services say; may be repeated.
+    /// Rate limit, such as 60/minute, that overrides those of listeners and services; may be repeated.
     #[arg(long, value_name = "N/TIME")]
     pub(crate) requests: Vec<Rate>,
-    /// Tokens that may be computed for it, such as 200000/day; what is found in the cache costs none. May be repeated.
+    /// Quota of computed tokens, such as 200000/day; cached tokens are free. May be repeated.
     #[arg(long, value_name = "N/TIME")]
     pub(crate) tokens: Vec<Rate>,
-    /// What it may send and be answered, such as 1GiB/day; may be repeated.
+    /// Quota of request and response bytes, such as `1GiB/day`; may be repeated.
     #[arg(long, value_name = "SIZE/TIME", value_parser = size)]
     pub(crate) bytes: Vec<Quota>,
-    /// How long it is good for, such as 12h or 30d; for ever without it.
+    /// Lifetime, such as 12h or 30d. Default: no expiry.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) expires: Option<Duration>,
     /// How to reach the cluster.
@@ -91,16 +92,16 @@ impl TokenCreateArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ultrakv token user ana --scope bul:write >> users            a password is drawn and told on stderr
+  ultrakv token user ana --scope bul:write >> users            print a random password on stderr
   ultrakv token user ana --scope bul:write --password-stdin < password >> users
 
-Whoever is in the file gets a token for an hour from POST /api/v1/auth/login. The file holds an
-Argon2 digest and not the password; nodes read it again when it changes.")]
+A user in the file gets a one-hour token from POST /api/v1/auth/login. The file holds an Argon2
+digest, not the password. Nodes reload it when it changes.")]
 pub(crate) struct TokenUserArguments {
     /// The name to sign in with: letters, digits, `.`, `-`, `_` and `@`.
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
-    /// What they may do; may be repeated.
+    /// A scope to grant; may be repeated.
     #[arg(
         long = "scope",
         value_name = "SERVICE:VERB",
@@ -124,7 +125,7 @@ pub(crate) struct TokenListArguments {
 /// `ultrakv token revoke`.
 #[derive(Debug, Args)]
 pub(crate) struct TokenRevokeArguments {
-    /// The token's name, or its id where several have that name.
+    /// The token's name, or its id if the name is ambiguous.
     #[arg(value_name = "TOKEN")]
     pub(crate) token: String,
     /// How to reach the cluster.

@@ -7,10 +7,10 @@ use clap::Args;
 /// What counts at an `https://` door.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TrustArguments {
-    /// The authorities, in PEM, of which an https:// door must show a certificate; this machine's own without it.
+    /// PEM file of the CAs to trust for HTTPS. Default: the system's.
     #[arg(long = "ca", value_name = "FILE", env = "ULTRAKV_CA")]
     pub(crate) authorities: Option<PathBuf>,
-    /// A certificate and its key, in one PEM file, for a door that asks its clients for one.
+    /// PEM file with a client certificate and its key, for listeners that require one.
     #[arg(long = "client-cert", value_name = "FILE", env = "ULTRAKV_CLIENT_CERT")]
     pub(crate) identity: Option<PathBuf>,
 }
