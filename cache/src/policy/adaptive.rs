@@ -11,7 +11,7 @@
 //!    had, which visit to its path stored it.
 //! 2. For each class, lives are counted by their length in requests: from a use to the next, or until they are lost from
 //!    sight. Blocks that are gone are watched on as ghosts, so what is evicted does not bias what is learned.
-//! 3. The *index* of a class at an age is the best ratio of the chance of a use to the time waited for it.
+//! 3. The *index* of a class at an age is the best ratio of the chance of a use to the time waited for it, plus a small prior for hits.
 //!    Where a client said when it will use a block, the greater of this and of what `hints` makes of that.
 //! 4. Score = index × cost of computing the block again ÷ bytes it takes as it is stored.
 //! 5. A victim is the lowest score among some leaves drawn by chance, those that victims left as leaves, and the newest; of equal ones
@@ -20,11 +20,15 @@
 //! 6. Where a chain's runs lie on several shards, a leaf here may be what leads to blocks elsewhere, and each shard decides alone. So
 //!    that all of them give up the same chains, and from their ends, blocks are then *spread*: depth and visit make no class, the last
 //!    block of a run counts as continued, and a block is worth the more the nearer it lies to the root.
+//! 7. A *standalone* block has depth 0 and never had a child. It may be any part of a prefix that its client keeps track of, and evicting
+//!    such blocks by score leaves gaps in every prefix. So they go in exact LRU order, and only the oldest competes with the chains. They
+//!    share one class, so that its score is what the end of the queue is worth, not what that one block has been through.
 #![expect(
     clippy::indexing_slicing,
     reason = "every id is reached when it is admitted; lists of leaves are two"
 )]
 
+use std::collections::VecDeque;
 use std::fmt;
 
 use crate::forest::{BlockId, Forest};
@@ -34,10 +38,11 @@ use crate::policy::adaptive::hints::Hints;
 use crate::policy::adaptive::leaves::Leaves;
 use crate::policy::adaptive::pool::{Candidate, Pool};
 use crate::policy::adaptive::record::{
-    CLASSES, EXPECTED, LAST, LEAF, Life, NOWHERE, POOLED, PRESENT, Record, SPREAD, SUSPENDED,
+    CLASSES, EXPECTED, LAST, LEAF, Life, NOWHERE, POOLED, PRESENT, QUEUED, Record, SPREAD,
+    SUSPENDED,
 };
 use crate::policy::chance::Chance;
-use crate::policy::explain::LOOK_MAX;
+use crate::policy::explain::{self, LOOK_MAX};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::price::as_f32;
 use crate::policy::{
@@ -250,6 +255,11 @@ impl Adaptive {
         if let Some(BlockId(heir)) = heir
             && forest.children(BlockId(heir)) == 1
         {
+            // A child that was linked late has not been counted.
+            if self.records[heir].life().is_standalone() {
+                self.change(heir, LEAF, false);
+                self.records[heir].life_mut().gain_child();
+            }
             self.change(heir, LEAF, true);
             if let Some(list) = self.records[heir].list() {
                 self.offer(list, heir, self.records[heir]);
@@ -263,16 +273,33 @@ impl Adaptive {
     /// A victim of one list, as long as that has a leaf. A draw finds none only where all candidates have got children meanwhile, and
     /// takes those off the list, so this ends.
     fn lowest(&mut self, forest: &Forest, list: usize) -> Option<BlockId> {
-        while self.leaves[list].len() > 0 {
-            if let Some(victim) = self.lowest_drawn(forest, list) {
-                return Some(victim);
+        let oldest = self.oldest_queued(forest, list);
+        let mut drawn = None;
+        while drawn.is_none() && self.leaves[list].len() > 0 {
+            drawn = self.lowest_drawn(forest, list);
+        }
+        let drawn = drawn.filter(|drawn| oldest.is_none_or(|oldest| drawn.goes_before(&oldest)));
+        drawn.or(oldest).map(|candidate| BlockId(candidate.id))
+    }
+
+    /// The least recently used standalone leaf without a hint. A block with a hint leaves the queue only at its end, and competes by its
+    /// score from then on, so a hint never makes a block go sooner.
+    fn oldest_queued(&mut self, forest: &Forest, list: usize) -> Option<Candidate> {
+        loop {
+            let BlockId(id) = self.leaves[list].queued().next()?;
+            if !forest.is_leaf(BlockId(id)) {
+                self.change(id, LEAF, false);
+            } else if self.records[id].has(EXPECTED) {
+                self.leaves[list].remove(&mut self.records, id);
+                self.leaves[list].add_sampled(&mut self.records, id);
+            } else {
+                return Some(self.scored(id, &self.records[id]));
             }
         }
-        None
     }
 
     /// The lowest score among leaves of one list: the candidates, new ones where those do not suffice, and the newest.
-    fn lowest_drawn(&mut self, forest: &Forest, list: usize) -> Option<BlockId> {
+    fn lowest_drawn(&mut self, forest: &Forest, list: usize) -> Option<Candidate> {
         let mut pool = std::mem::take(&mut self.pools[list]);
         pool.refresh(self.request, |id| {
             self.candidate(id, list).map(|candidate| candidate.score)
@@ -292,7 +319,7 @@ impl Adaptive {
             lowest.is_none_or(|lowest| newest.goes_before(&lowest))
                 && forest.is_leaf(BlockId(newest.id))
         });
-        newest.or(lowest).map(|candidate| BlockId(candidate.id))
+        newest.or(lowest)
     }
 
     /// The lowest of a list's candidates, as it stands now.
@@ -312,14 +339,15 @@ impl Adaptive {
         }
     }
 
-    /// The block as a candidate of a list, if it is in it.
+    /// The block as a candidate of a list, if it is among its sampled leaves.
     fn candidate(&self, id: u32, list: usize) -> Option<Candidate> {
         let record = &self.records[id];
-        (record.list() == Some(list)).then(|| Candidate {
-            score: self.score_of(id, record),
-            depth: record.life().depth(),
-            id,
-        })
+        (record.list() == Some(list) && record.place != QUEUED).then(|| self.scored(id, record))
+    }
+
+    fn scored(&self, id: u32, record: &Record) -> Candidate {
+        let (score, depth) = (self.score_of(id, record), record.life().depth());
+        Candidate { score, depth, id }
     }
 
     /// Offers leaves that are drawn by chance, or all where there are few, in steps that do not depend on one another.
@@ -349,8 +377,8 @@ impl Adaptive {
 
     /// Makes a leaf a candidate of its list, if it is among the lowest; tells whether it is.
     fn offer(&mut self, list: usize, id: u32, record: Record) -> bool {
-        let (score, depth) = (self.score_of(id, &record), record.life().depth());
-        let left = self.pools[list].add(Candidate { score, depth, id });
+        let candidate = self.scored(id, &record);
+        let left = self.pools[list].add(candidate);
         if left == Some(id) {
             return false; // Most are not written to.
         }
@@ -463,6 +491,12 @@ impl Policy for Adaptive {
         let mut path = path(forest, id);
         let mut ahead: [Option<BlockId>; PATH_AHEAD] =
             std::array::from_fn(|_| self.ask_for_next(&mut path));
+        let record = self.records[id.0];
+        if record.life().is_standalone() && !record.has(SUSPENDED) {
+            // Moves it to the recent end of the queue.
+            self.change(id.0, SUSPENDED, true);
+            self.change(id.0, SUSPENDED, false);
+        }
         for at in (0..PATH_AHEAD).cycle() {
             let next = self.ask_for_next(&mut path);
             let Some(BlockId(id)) = std::mem::replace(&mut ahead[at], next) else {
@@ -485,7 +519,9 @@ impl Policy for Adaptive {
         self.change(id.0, SUSPENDED, true);
     }
 
+    /// A standalone block becomes the most recently used, as under LRU, also if it was not suspended.
     fn resume(&mut self, id: BlockId, rank: Rank) {
+        self.change(id.0, SUSPENDED, true);
         self.change(id.0, LAST, rank == Rank::Last);
         self.change(id.0, SUSPENDED, false);
     }
@@ -512,6 +548,10 @@ impl Policy for Adaptive {
     }
 
     fn admits(&mut self, _forest: &Forest, newcomer: &Newcomer<'_>, victim: BlockId) -> bool {
+        let is_root = newcomer.facts.depth == 0 && !newcomer.is_orphan;
+        if is_root && self.records[victim.0].place == QUEUED {
+            return true; // LRU admits every block.
+        }
         let hash = hash_of(newcomer.key);
         let turn = self.turn_after(newcomer.parent);
         let mut life = match self.ghosts.get(hash).copied() {
@@ -575,10 +615,11 @@ impl Policy for Adaptive {
     }
 
     /// The lowest scores of the candidates that earlier draws left and of the first [`LOOK_MAX`] leaves: of those there are, not
-    /// of those that the next draw will find.
+    /// of those that the next draw will find. The queue is merged with them in its own order.
     fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
         let mut found = Vec::new();
         for (list, leaves) in self.leaves.iter().enumerate() {
+            let queued = explain::leaves(forest, leaves.queued(), LOOK_MAX);
             let drawn = self.pools[list].ids();
             let leaves = (0..leaves.len()).map_while(|place| leaves.get(place));
             let looked = leaves.take(LOOK_MAX).chain(drawn);
@@ -590,10 +631,19 @@ impl Policy for Adaptive {
                 .collect();
             candidates.sort_by(Candidate::order);
             candidates.dedup_by_key(|candidate| candidate.id);
-            found.extend(candidates.iter().map(|candidate| BlockId(candidate.id)));
+            let mut candidates = VecDeque::from(candidates);
+            for BlockId(id) in queued {
+                let oldest = self.scored(id, &self.records[id]);
+                let before = candidates.partition_point(|it| it.goes_before(&oldest));
+                if self.records[id].has(EXPECTED) {
+                    candidates.insert(before, oldest);
+                } else {
+                    found.extend(candidates.drain(..before).chain([oldest]));
+                }
+            }
+            found.extend(candidates);
         }
-        found.truncate(many);
-        found
+        found.iter().take(many).map(|it| BlockId(it.id)).collect()
     }
 
     /// The classes of which most blocks are known, with what they are worth right after a use.

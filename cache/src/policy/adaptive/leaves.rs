@@ -1,15 +1,28 @@
-//! Responsible for the leaves that may go, so that some can be drawn by chance. It must never know which should go.
+//! The leaves that may be evicted: an array to sample from, and an LRU queue of the standalone blocks.
 
-use crate::policy::adaptive::record::{NOWHERE, Record};
+use crate::forest::BlockId;
+use crate::policy::adaptive::record::{NOWHERE, QUEUED, Record};
+use crate::policy::links::{Linked, Links, List, walk};
 use crate::slab::Slab;
 
-/// Leaves of one rank, in no order.
+/// Leaves of one rank.
 #[derive(Debug, Default)]
 pub(super) struct Leaves {
+    /// The leaves that are sampled, in no order.
     ids: Vec<u32>,
+    queue: List,
+    /// The queue's links by block. They are kept apart from the records, which every hit on a chain reads.
+    links: Slab<Links>,
+}
+
+impl Linked for Links {
+    fn links(&mut self) -> &mut Links {
+        self
+    }
 }
 
 impl Leaves {
+    /// The number of leaves that are sampled.
     pub(super) fn len(&self) -> u32 {
         u32::try_from(self.ids.len()).unwrap_or(u32::MAX)
     }
@@ -18,14 +31,33 @@ impl Leaves {
         self.ids.get(usize::try_from(place).ok()?).copied()
     }
 
+    /// The queue, least recently used first.
+    pub(super) fn queued(&self) -> impl Iterator<Item = BlockId> {
+        walk(self.queue.coldest, |id| self.links[id].hotter)
+    }
+
+    /// Adds a standalone block to the queue as the most recently used, and any other to the sampled leaves.
     pub(super) fn add(&mut self, records: &mut Slab<Record>, id: u32) {
+        if records[id].life().is_standalone() {
+            records[id].place = QUEUED;
+            self.links.reach(id);
+            let hottest = self.queue.hottest;
+            self.queue.insert_after(&mut self.links, id, hottest);
+        } else {
+            self.add_sampled(records, id);
+        }
+    }
+
+    pub(super) fn add_sampled(&mut self, records: &mut Slab<Record>, id: u32) {
         records[id].place = self.len();
         self.ids.push(id);
     }
 
     pub(super) fn remove(&mut self, records: &mut Slab<Record>, id: u32) {
         let place = std::mem::replace(&mut records[id].place, NOWHERE);
-        if let Ok(at) = usize::try_from(place)
+        if place == QUEUED {
+            self.queue.remove(&mut self.links, id);
+        } else if let Ok(at) = usize::try_from(place)
             && at < self.ids.len()
         {
             self.ids.swap_remove(at);

@@ -20,6 +20,12 @@ const TURNS: usize = 4;
 /// In no list of leaves.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
+/// In the queue of standalone blocks.
+pub(super) const QUEUED: u32 = NOWHERE - 1;
+
+/// The class of all standalone blocks. No chain needs this number: it stands for a childless root that a second visit stored.
+const STANDALONE: usize = 1;
+
 /// The turn of a block whose chain lies on several shards, none of which sees the visits to it.
 pub(super) const SPREAD: u32 = 0;
 
@@ -104,6 +110,11 @@ impl Life {
         self.turn() == SPREAD
     }
 
+    /// Whether nothing is known of a chain around it: it has depth 0 and never had a child.
+    pub(super) const fn is_standalone(self) -> bool {
+        self.depth() == 0 && self.children() == 0
+    }
+
     /// Its own value together with what it may lead to on other shards.
     pub(super) fn weigh(self, value: f32) -> f32 {
         if self.is_spread() {
@@ -137,6 +148,9 @@ impl Life {
     /// The class of blocks that it is taken to behave like.
     #[inline]
     pub(super) fn class(self) -> usize {
+        if self.is_standalone() {
+            return STANDALONE;
+        }
         let depth = if self.is_spread() { 0 } else { self.depth() };
         let reached = |from| usize::from(depth >= from);
         let depth = reached(1) + reached(4) + reached(16) + reached(48);
@@ -151,6 +165,9 @@ pub(super) fn words(class: usize) -> String {
     const CHILDREN_WORDS: [&str; CHILDREN] = ["0", "1", "2 or more"];
     const DEPTHS_WORDS: [&str; DEPTHS] = ["0", "1 to 3", "4 to 15", "16 to 47", "48 or more"];
     const TURNS_WORDS: [&str; TURNS] = ["1", "2", "3 or 4", "5 or later"];
+    if class == STANDALONE {
+        return "standalone, in LRU order".to_owned();
+    }
     let word =
         |words: &[&'static str], at: usize| words.get(at % words.len()).copied().unwrap_or("any");
     let spread = if class.is_multiple_of(DEPTHS * TURNS) {
@@ -177,7 +194,7 @@ pub(super) const fn family(class: usize) -> usize {
 pub(super) struct Record {
     /// With the state in its lowest bits.
     life: Life,
-    /// Place among the leaves, or [`NOWHERE`].
+    /// Place among the sampled leaves, [`QUEUED`] or [`NOWHERE`].
     pub(super) place: u32,
     /// Cost saved for each byte stored, were it used for certain.
     pub(super) value: f32,
@@ -264,9 +281,10 @@ mod tests {
             life
         };
         let told = |life: Life| words(life.class());
+        assert_eq!(told(life(3, 0, 0, 1)), "standalone, in LRU order");
         assert_eq!(
-            told(life(0, 0, 0, 1)),
-            "hits 0, children 0, depth 0, turn 1 (or spread)"
+            told(life(0, 1, 0, 1)),
+            "hits 0, children 1, depth 0, turn 1 (or spread)"
         );
         assert_eq!(
             told(life(4, 2, 20, 4)),

@@ -3,6 +3,7 @@
 use super::*;
 use crate::forest::Inserted;
 use crate::key::BlockKey;
+use crate::policy::Lru;
 
 const FACTS: Facts = Facts {
     bytes: 1,
@@ -18,8 +19,12 @@ struct Scene {
 }
 
 impl Scene {
-    /// Blocks that are all alike, after requests ten milliseconds apart.
+    /// Standalone blocks that are all alike, after requests ten milliseconds apart.
     fn new(blocks: u8) -> Self {
+        Self::at_depth(blocks, 0)
+    }
+
+    fn at_depth(blocks: u8, depth: u32) -> Self {
         let mut scene = Self {
             forest: Forest::new(),
             policy: Adaptive::new(&Setup::default()),
@@ -33,7 +38,9 @@ impl Scene {
             else {
                 panic!("keys are new")
             };
-            scene.policy.admit(&scene.forest, id, &FACTS);
+            scene
+                .policy
+                .admit(&scene.forest, id, &Facts { depth, ..FACTS });
             scene.ids.push(id);
         }
         scene.pass(1_000);
@@ -68,12 +75,23 @@ impl Scene {
 
 #[test]
 fn a_block_that_a_client_expects_outlives_its_like() {
-    for hinted in 0..8 {
-        let mut scene = Scene::new(8);
+    for (hinted, depth) in (0..8).flat_map(|hinted| [(hinted, 0), (hinted, 3)]) {
+        let mut scene = Scene::at_depth(8, depth);
         let id = scene.ids[hinted];
         scene.policy.expect_use(id, scene.now, 500);
+        assert_eq!(scene.policy.outlook(&scene.forest, 8).last(), Some(&id));
         assert_eq!(scene.last_to_go(), id);
     }
+}
+
+#[test]
+fn a_hint_never_makes_a_standalone_block_go_sooner() {
+    let mut scene = Scene::new(8);
+    let newest = scene.ids[7];
+    scene.policy.revise(newest, &Facts { cost: 0.0, ..FACTS });
+    scene.policy.expect_use(newest, scene.now, 500);
+    assert_eq!(scene.policy.outlook(&scene.forest, 8), scene.ids);
+    assert_eq!(scene.last_to_go(), newest);
 }
 
 #[test]
@@ -171,7 +189,7 @@ fn finds_the_one_leaf_among_blocks_that_were_linked_to_children_afterwards() {
 
 #[test]
 fn nothing_is_drawn_while_a_candidate_is_as_low_as_the_last_draw_found() {
-    let mut scene = Scene::new(200);
+    let mut scene = Scene::at_depth(200, 3);
     let dice = |scene: &Scene| scene.policy.chance.clone().next();
     let mut draws = 0;
     for _ in 0..64 {
@@ -182,4 +200,109 @@ fn nothing_is_drawn_while_a_candidate_is_as_low_as_the_last_draw_found() {
         draws += u32::from(dice(&scene) != before);
     }
     assert!((4..=8).contains(&draws), "{draws}");
+}
+
+/// A policy with a capacity of 64 blocks.
+struct Cache<P> {
+    forest: Forest,
+    policy: P,
+}
+
+fn key(number: u32) -> BlockKey {
+    BlockKey::from_bytes(*blake3::hash(&number.to_le_bytes()).as_bytes())
+}
+
+impl<P: Policy> Cache<P> {
+    fn new(policy: P) -> Self {
+        let forest = Forest::new();
+        Self { forest, policy }
+    }
+
+    /// Uses a block, or stores it if the policy admits it. Returns whether it was a hit.
+    fn access(&mut self, number: u32, parent: Option<u32>, facts: Facts) -> bool {
+        let Self { forest, policy } = self;
+        let (key, parent) = (key(number), parent.map(key));
+        if let Some(id) = forest.find(&key) {
+            policy.touch(forest, id);
+            return true;
+        }
+        let newcomer = Newcomer {
+            key: &key,
+            parent: parent.and_then(|parent| forest.find(&parent)),
+            is_orphan: false,
+            facts,
+        };
+        if forest.len() == 64 {
+            let victim = policy.victim(forest, Some(&newcomer)).expect("a leaf");
+            if !policy.admits(forest, &newcomer, victim) {
+                return false;
+            }
+            policy.evict(forest, victim, forest.parent(victim));
+            forest.remove(victim);
+        }
+        let (Inserted::New(id) | Inserted::Known(id)) = forest.insert(&key, parent.as_ref());
+        policy.admit(forest, id, &facts);
+        false
+    }
+
+    /// One request for the chain of blocks 0 to 31. Returns its hits.
+    fn chain(&mut self) -> usize {
+        self.policy.begin(Now(0));
+        let mut access =
+            |depth: u32| self.access(depth, depth.checked_sub(1), Facts { depth, ..FACTS });
+        (0..32).filter(|depth| access(*depth)).count()
+    }
+
+    /// One request for a standalone block.
+    fn standalone(&mut self, number: u32) -> bool {
+        self.policy.begin(Now(0));
+        self.access(100 + number, None, FACTS)
+    }
+
+    /// Seeded accesses, leases and soft pins on standalone blocks of several sizes. Returns the eviction order after each.
+    fn orders(mut self) -> Vec<Vec<BlockId>> {
+        let mut chance = Chance::new(1);
+        let step = |_| {
+            let (popular, action) = (chance.below(200), chance.below(32));
+            let number = chance.below(popular + 1);
+            match (action, self.forest.find(&key(number))) {
+                (0, Some(id)) => self.policy.suspend(id),
+                (1, Some(id)) => self.policy.resume(id, Rank::Last),
+                (2..8, Some(id)) => self.policy.resume(id, Rank::Normal),
+                (8..16, _) => self.policy.begin(Now(0)),
+                _ => {
+                    let bytes = u64::from(number % 7 + 1);
+                    self.access(number, None, Facts { bytes, ..FACTS });
+                }
+            }
+            self.policy.outlook(&self.forest, 64)
+        };
+        (0..6_000).map(step).collect()
+    }
+}
+
+#[test]
+fn standalone_blocks_are_evicted_exactly_as_by_lru() {
+    let adaptive = Cache::new(Adaptive::new(&Setup::default())).orders();
+    let lru = Cache::new(Lru::new()).orders();
+    assert_eq!(adaptive.iter().zip(&lru).position(|(a, b)| a != b), None);
+}
+
+#[test]
+fn chains_and_standalone_blocks_take_capacity_from_each_other_by_their_use() {
+    let mut cache = Cache::new(Adaptive::new(&Setup::default()));
+    // A scan twice as long as the cache between two uses of the chain: LRU would never hit.
+    let mut hits = 0;
+    for round in 0..60 {
+        for number in round * 128..(round + 1) * 128 {
+            cache.standalone(number);
+        }
+        hits = cache.chain();
+    }
+    assert_eq!(hits, 32);
+    // Then the chain is idle, and a loop needs most of the cache.
+    for _ in 0..200 {
+        hits = (0..56).filter(|number| cache.standalone(*number)).count();
+    }
+    assert_eq!(hits, 56);
 }
