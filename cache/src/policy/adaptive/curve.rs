@@ -15,7 +15,7 @@
 
 use std::f32::consts::SQRT_2;
 
-use crate::policy::adaptive::record::{CLASSES, FAMILIES, family};
+use crate::policy::adaptive::record::{CLASSES, FAMILIES, family, hits_up_to_three};
 use crate::policy::price::as_f32;
 
 /// Bins of ages, two to an octave: up to a million requests.
@@ -29,6 +29,14 @@ const CLASSES_A_FAMILY: usize = CLASSES / FAMILIES;
 
 /// Chance of reuse in a bin before anything was seen.
 const UNSEEN: f32 = 0.02;
+
+/// What each of a block's first three hits adds to its index: this many uses, spread over its age plus [`PRIOR_REQUESTS`]. The counts lag
+/// behind traffic whose reuse grows, and then undervalue the blocks that were just hit. Three times as much keeps the finished
+/// sessions of agents for too long.
+const PRIOR_USES: f32 = 0.015;
+
+/// See [`PRIOR_USES`].
+const PRIOR_REQUESTS: f32 = 64.0;
 
 /// The bin of an age in requests.
 pub(super) fn bin(age: u32) -> usize {
@@ -196,6 +204,13 @@ impl Curves {
                 self.index[class] = gittins(&chance, &self.widths);
             }
         }
+        let prior = self.starts.map(|age| PRIOR_USES / (age + PRIOR_REQUESTS));
+        for (class, index) in self.index.iter_mut().enumerate() {
+            let hits = f32::from(hits_up_to_three(class));
+            for bin in 0..BINS {
+                index[bin] += hits * prior[bin];
+            }
+        }
     }
 }
 
@@ -352,12 +367,19 @@ mod tests {
     #[test]
     fn what_was_never_seen_is_taken_to_be_like_its_family_or_like_all() {
         let mut curves = Curves::new();
-        let before = curves.index(CLASSES - 1, 50);
+        let other = 2 * CLASSES_A_FAMILY;
+        let before = curves.index(other, 50);
         (0..1_000).for_each(|_| curves.saw_use(1, 100));
         curves.rebuild();
         let index = |class: usize| curves.index(class, 50).to_bits();
         assert_eq!(index(0), index(CLASSES_A_FAMILY - 1));
-        assert_eq!(index(CLASSES_A_FAMILY), index(CLASSES - 1));
-        assert!(before * 5.0 < curves.index(CLASSES - 1, 50));
+        assert_eq!(index(CLASSES_A_FAMILY), index(other));
+        assert!(before * 5.0 < curves.index(other, 50));
+    }
+
+    #[test]
+    fn hits_count_for_a_block_before_anything_is_learned() {
+        let curves = Curves::new();
+        assert!(curves.index(0, 50) < curves.index(CLASSES - 1, 50));
     }
 }

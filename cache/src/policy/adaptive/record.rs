@@ -189,6 +189,11 @@ pub(super) const fn family(class: usize) -> usize {
     class / (DEPTHS * TURNS)
 }
 
+/// The hits of a class's blocks, counted up to three.
+pub(super) fn hits_up_to_three(class: usize) -> u8 {
+    (class / (CHILDREN * DEPTHS * TURNS)).min(3) as u8
+}
+
 /// A block that is present, 16 bytes: four in a cache line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record {
