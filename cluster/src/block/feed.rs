@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
@@ -51,6 +52,8 @@ pub struct BlockReports {
     /// Set from a first change until the actor cuts, so that it is woken once.
     woken: AtomicBool,
     full: AtomicBool,
+    /// Has a clone for each writer that waits for its block to be listed.
+    waiters: Arc<()>,
 }
 
 /// One life of a shard.
@@ -111,6 +114,7 @@ impl BlockReports {
             waker: Mutex::new(None),
             woken: AtomicBool::new(false),
             full: AtomicBool::new(false),
+            waiters: Arc::default(),
         }
     }
 
@@ -154,6 +158,17 @@ impl BlockReports {
         drop(corrections);
         meters::count(meters::CORRECTIONS, 1);
         self.wake(false);
+    }
+
+    /// Has changes reported without a pause for as long as the result is kept.
+    pub(super) fn hurry(&self) -> Arc<()> {
+        let waiter = Arc::clone(&self.waiters);
+        self.wake(true);
+        waiter
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        Arc::strong_count(&self.waiters) > 1
     }
 
     /// Who is woken from now on. What waits already is told at once.

@@ -21,7 +21,7 @@ pub struct BlockOptions {
     pub copy_on_second_hit: bool,
     /// Changes of one shard that wait for their report: about 100 bytes each.
     pub report_waiting_max: usize,
-    /// How long a report may wait for company.
+    /// How long a report may wait for company; ten times as long under a sustained load.
     pub report_ms: u64,
     /// Batches of reports on their way at once.
     pub batches_in_flight_max: usize,

@@ -18,6 +18,11 @@ use crate::directory::Applied;
 
 /// Time between looks for what is to be sent again, and for inventories.
 const TICK: Duration = Duration::from_millis(100);
+/// Each batch is a Raft commit, which costs every node a flush. So many batches may follow each other quickly, and each tick
+/// allows some more. Beyond that, changes wait longer for company, unless a writer waits for them.
+const QUICK_BATCHES_MAX: u32 = 32;
+const QUICK_BATCHES_A_TICK: u32 = 2;
+const LOADED_PAUSE_FACTOR: u32 = 10;
 /// Time that a batch may take until its fate counts as unknown.
 const PROPOSE: Duration = Duration::from_secs(10);
 /// Time that a shard has for a page of its inventory.
@@ -72,6 +77,8 @@ pub struct Sending {
     turn: usize,
     /// A cut is due after the pause for company.
     is_due: bool,
+    /// Batches sent beyond what the ticks allow, up to [`QUICK_BATCHES_MAX`] and one tick's worth.
+    excess: u32,
 }
 
 impl DirectoryReporting {
@@ -91,6 +98,7 @@ impl DirectoryReporting {
                 break;
             };
             state.flying += 1;
+            state.excess = (state.excess + 1).min(QUICK_BATCHES_MAX + QUICK_BATCHES_A_TICK);
             let proposed = tokio::time::timeout(PROPOSE, self.sink.propose(batch.bytes));
             let (myself, lives) = (myself.clone(), batch.lives);
             // Bounded by the number of batches in flight and by the time of one.
@@ -137,7 +145,10 @@ impl DirectoryReporting {
     fn cut_soon(&self, myself: &ActorRef<ReportingMsg>, state: &mut Sending) {
         if !state.is_due {
             state.is_due = true;
-            let pause = Duration::from_millis(self.options.report_ms);
+            let mut pause = Duration::from_millis(self.options.report_ms);
+            if state.excess >= QUICK_BATCHES_MAX {
+                pause *= LOADED_PAUSE_FACTOR;
+            }
             myself.send_after(pause, || ReportingMsg::Cut);
         }
     }
@@ -187,12 +198,14 @@ impl Actor for DirectoryReporting {
                     .settle(&lives, applied.as_ref(), self.clock.now());
                 match self.reports.has_more() {
                     (_, true) => self.cut(&myself, state),
+                    (true, false) if self.reports.is_awaited() => self.cut(&myself, state),
                     (true, false) => self.cut_soon(&myself, state),
                     (false, false) => {}
                 }
             }
             ReportingMsg::Paged => self.cut(&myself, state),
             ReportingMsg::Tick => {
+                state.excess = state.excess.saturating_sub(QUICK_BATCHES_A_TICK);
                 self.cut(&myself, state);
                 myself.send_after(TICK, || ReportingMsg::Tick);
             }

@@ -296,6 +296,7 @@ pub(super) async fn committed(
     (me, reports): (NodeId, &BlockReports),
     address: &BlockAddress,
 ) {
+    let _waiter = reports.hurry();
     let mut applied = sink.applied();
     loop {
         applied.borrow_and_update();

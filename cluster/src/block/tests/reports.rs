@@ -411,3 +411,16 @@ async fn shards_never_wait_for_a_log_that_stands_still() {
             .all(|address| rig.holders(address).is_empty())
     );
 }
+
+#[tokio::test]
+async fn a_sustained_load_is_reported_in_at_most_fifty_batches_a_second() {
+    let rig = Rig::start(options()).await;
+    let watch = rig.members[A].parts.clock.stopwatch();
+    // Each block waits for a batch of its own. After a burst of fewer than 40, each takes 20 ms on average, or more.
+    for seed in 0..80 {
+        let blocks = chain_at(&rig, A, seed * 1_000, 1);
+        rig.put_chain(A, &blocks).await;
+        rig.until_listed(&blocks, 1).await;
+    }
+    assert!(watch.elapsed() >= Duration::from_millis(20) * 40);
+}
