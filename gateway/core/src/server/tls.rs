@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use thiserror::Error;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -23,6 +23,8 @@ use ultrakv_config::TlsSettings;
 use crate::followed::Followed;
 use crate::problem::{PROBLEM_JSON, Problem};
 
+/// rustls reads 4 KiB at a time; without a buffer below it, that is four system calls for each record.
+const READ_BUFFER_BYTES: usize = 32 << 10;
 /// The first byte of every TLS connection: a record of the handshake.
 const HANDSHAKE: u8 = 22;
 
@@ -95,12 +97,16 @@ impl Tls {
     }
 
     /// Shakes hands; none with whoever does not speak TLS.
-    pub(super) async fn accept(&self, mut stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    pub(super) async fn accept(
+        &self,
+        mut stream: TcpStream,
+    ) -> io::Result<TlsStream<BufReader<TcpStream>>> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 1 && first != [HANDSHAKE] {
             refuse_plain(&mut stream).await?;
             return Err(io::Error::other("plain HTTP"));
         }
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         TlsAcceptor::from(self.0.now()).accept(stream).await
     }
 }
