@@ -93,6 +93,12 @@ def test_views_of_a_client_buffer_bypass_the_socket(node, connect, sent, monkeyp
     assert cache.load(keys, views) == 3
     assert [view.tobytes() for view in views] == original
     assert bytes(memory[:3]) + bytes(memory[MIB - 1 : MIB]) == bytes(4)
+    # The node reads memory that it has loaded into in another way.
+    keys = chain(3)
+    assert cache.store(keys, views) == 3
+    numbers[:] = 0
+    assert cache.load(keys, views) == 3
+    assert [view.tobytes() for view in views] == original
 
 
 def test_any_buffer_object_is_accepted(client):

@@ -1,7 +1,7 @@
 //! Memory that a client on this machine shares with the node.
 //!
-//! The client can change it at any time, so the node never forms a reference to it. Blocks are read with `pread`, which also
-//! keeps the client's pages out of the node's resident set, and written through a raw pointer.
+//! The client can change it at any time, so the node never forms a reference to it, and copies through raw pointers. A region that
+//! was never loaded into is read with `pread` instead, which is slower but keeps the client's pages out of the node's resident set.
 
 #![expect(
     unsafe_code,
@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
@@ -34,6 +35,7 @@ const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 struct Region {
     file: File,
     map: MmapRaw,
+    was_loaded_into: AtomicBool,
 }
 
 /// The regions of all connections by device, inode and size. Connections that register the same file share one mapping, and so
@@ -79,7 +81,11 @@ impl OpenRegions {
             .len(size)
             .map_raw(&file)
             .map_err(invalid)?;
-        let region = Arc::new(Region { file, map });
+        let region = Arc::new(Region {
+            file,
+            map,
+            was_loaded_into: AtomicBool::new(false),
+        });
         open.insert(identity, Arc::downgrade(&region));
         Ok(region)
     }
@@ -159,10 +165,10 @@ impl Range<'_> {
         // SAFETY: `position` is inside the mapping or at its end.
         let to = unsafe { self.region.map.as_mut_ptr().add(self.position) };
         // SAFETY: the `length` bytes at `to` are mapped and writable, and stay so because the file cannot shrink. They do not
-        // overlap `bytes`, since the node never shares its own memory. The node never reads the mapping, so concurrent writes
-        // can only garble what the client itself sees.
+        // overlap `bytes`, since the node never shares its own memory. Concurrent writes can only garble the client's own data.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), to, length) };
         self.position += length;
+        self.region.was_loaded_into.store(true, Ordering::Relaxed);
     }
 }
 
@@ -172,10 +178,20 @@ impl Source for Range<'_> {
         _context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<Result<usize, Problem>> {
-        let offset = u64::try_from(self.position).unwrap_or(u64::MAX);
-        self.position = self.end.min(self.position + buffer.len());
-        let read = self.region.file.read_exact_at(buffer, offset);
-        Poll::Ready(read.map(|()| buffer.len()).map_err(invalid))
+        let (start, length) = (self.position, buffer.len().min(self.end - self.position));
+        let (buffer, _) = buffer.split_at_mut(length);
+        self.position += length;
+        if !self.region.was_loaded_into.load(Ordering::Relaxed) {
+            let offset = u64::try_from(start).unwrap_or(u64::MAX);
+            let read = self.region.file.read_exact_at(buffer, offset);
+            return Poll::Ready(read.map(|()| length).map_err(invalid));
+        }
+        // SAFETY: `start` is inside the mapping or at its end.
+        let from = unsafe { self.region.map.as_ptr().add(start) };
+        // SAFETY: as in `write`. If the client changes the bytes meanwhile, the copy is some mix of them, which is hashed only
+        // afterwards and fails the client's checksum.
+        unsafe { std::ptr::copy_nonoverlapping(from, buffer.as_mut_ptr(), length) };
+        Poll::Ready(Ok(length))
     }
 }
 
