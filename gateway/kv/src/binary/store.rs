@@ -61,10 +61,10 @@ impl Session {
                 _ => previous,
             };
             previous = Some(address);
-            request.count(Kind::Store.name(), item.length);
             // Blocks behind a gap could never be part of a prefix.
             if outcomes.last() == Some(&NOT_STORED) {
                 self.skip(item).await?;
+                request.count(Kind::Store.name(), item.length);
                 outcomes.push(NOT_STORED);
                 continue;
             }
@@ -75,7 +75,9 @@ impl Session {
                 self.receive_block(state, request, item, address, parent),
             );
             outcomes.extend(committed?);
-            match received? {
+            let received = received?;
+            request.count(Kind::Store.name(), item.length);
+            match received {
                 _ if outcomes.last() == Some(&NOT_STORED) => outcomes.push(NOT_STORED),
                 Received::Settled(stored) => outcomes.push(outcome(stored)),
                 Received::Whole(upload) if upload.is_quick_to_commit() => {
