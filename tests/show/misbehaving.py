@@ -123,9 +123,9 @@ def repeating(action):
 
 
 @contextlib.contextmanager
-def beta(node):
+def beta(node, tokens=None):
     with Client(clientlib.url(node), TOKENS["beta"]) as client:
-        yield client.namespace(MODEL)
+        yield client.namespace(MODEL, tokens=tokens)
 
 
 @contextlib.contextmanager
@@ -175,7 +175,8 @@ def stalls_in_stores(node):
 
 @contextlib.contextmanager
 def stops_reading(node):
-    with contextlib.ExitStack() as stack, beta(node) as cache:
+    # A full cache declines a block that saves fewer tokens for each byte than the others.
+    with contextlib.ExitStack() as stack, beta(node, tokens=4096) as cache:
         for _ in range(3):
             keys = chain(1)
             assert cache.store(keys, [payload(keys[0], 16 * MIB)]) == 1
