@@ -80,6 +80,12 @@ impl Domain {
     }
 }
 
+impl AsRef<DomainTag> for Domain {
+    fn as_ref(&self) -> &DomainTag {
+        &self.tag
+    }
+}
+
 impl Deref for Domain {
     type Target = EffectiveDomain;
 

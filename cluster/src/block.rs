@@ -12,37 +12,37 @@
 //! ```
 //! A block is never wrong: its checksum is compared where it arrives. Any doubt is a miss.
 
-mod ahead;
 mod direct;
+mod environment;
 mod feed;
 mod fetch;
-mod gates;
+mod hedge;
 mod hold;
-mod lacks;
 mod lineage;
 mod message;
-mod meters;
 mod mover;
 mod options;
-mod pace;
+mod peer_limits;
+mod prefetch;
 mod recent;
 mod reporting;
 mod router;
 mod serve;
-mod world;
+mod shortfall;
+mod telemetry;
 mod write;
 
 #[cfg(test)]
 mod tests;
 
 pub use direct::{Endpoint, Location};
+pub use environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink, SinkError, Standing};
 pub use feed::BlockReports;
 pub use hold::Exists;
-pub use lacks::Lacks;
 pub use mover::{BlockMover, Progress};
 pub use options::{Ack, BlockOptions};
 pub use reporting::DirectoryReporting;
 pub use router::{BlockParts, BlockRouter};
 pub use serve::BlockService;
 pub(crate) use serve::domain_of;
-pub use world::{BlockArenas, BlockLayout, DirectorySource, RecordSink, SinkError, Standing};
+pub use shortfall::Lacks;

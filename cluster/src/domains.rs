@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use ultrakv_actors::{Domain, DomainTag};
 use ultrakv_cache::ArenaId;
+use ultrakv_cluster_protocol::metadata::{Services, Sharing};
 
 use crate::block::domain_of;
-use crate::metadata::{Services, Sharing};
 
 /// A name that no service of this cluster has.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

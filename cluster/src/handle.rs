@@ -13,20 +13,21 @@ use ultrakv_actors::{
     PutError, RequestError, ShardReport, Stored,
 };
 use ultrakv_cache::{BlockAddress, BlockKey, Paging, Standing};
+use ultrakv_cluster_protocol::metadata::MemberState;
+use ultrakv_cluster_protocol::replica::OnlyIf;
+use ultrakv_cluster_raft::ControlError;
+use ultrakv_cluster_raft::tenure::Tenures;
+use ultrakv_wire::NodeId;
 
-use crate::NodeId;
+use crate::admin::report::Reported;
 use crate::block::{Ack, BlockRouter, Exists};
-use crate::control::ControlRuntime;
-use crate::director::{Directed, Phase};
 use crate::domains::UnknownService;
-use crate::entry::{EntryError, EntryFound, EntryOptions, EntryRouter, OnlyIf};
-use crate::metadata::MemberState;
-use crate::plan::ClusterPlan;
-use crate::raft::ControlError;
+use crate::entry::{EntryError, EntryFound, EntryOptions, EntryRouter};
+use crate::membership::{Directed, Phase};
 use crate::rate::Rates;
-use crate::report::Reported;
+use crate::start::control::ControlRuntime;
+use crate::start::plan::ClusterPlan;
 use crate::start::{self, ClusterStartError};
-use crate::tenure::Tenures;
 
 /// Everything the doors may use; cheap to clone.
 #[derive(Clone)]

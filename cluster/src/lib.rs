@@ -1,51 +1,25 @@
-//! Many nodes as one, behind one handle; one node alone is a cluster of one through the same parts.
-//!
-//! Responsible for members, slots, services' domains and their purges, and for where blocks and entries are. It may use
-//! `actors`, `cache` and `config`; it must never know a protocol of the doors or a model.
+//! A node's part in its cluster, behind one [`ClusterHandle`]. A single node is a cluster of one and runs the same code.
 //!
 //! ```text
-//!   ClusterHandle ─┬─ EntryRouter ── EntryHost (replicas in the shards) ─┐
-//!                  ├─ BlockRouter ── directory, holders ─────────────────┤── peer::Caller ── lanes ── other nodes
-//!                  └─ operate, status, access, pins, purge               │
-//!   director ── makes the metadata's word true here ── Consensus ────────┘
-//!   steward ─── on the leader: plans and jobs
+//!   ClusterHandle ─┬─ entry: routes to a slot's owner, runs replicas in the shards ─┐
+//!                  ├─ block: local cache, then the directory, then the holders ─────┼─ network ── other nodes
+//!                  ├─ rate: request rates across the cluster ───────────────────────┘
+//!                  └─ admin: status, jobs, tokens, quotas, pins, purges ─┬─ Raft
+//!   membership: applies committed metadata to this node ─────────────────┘
 //! ```
+//!
+//! The pure state machines, the transport and Raft are crates of their own, which this one re-exports.
 
-mod access;
-mod beat;
+mod admin;
 pub mod block;
-mod book;
-mod check;
-mod control;
-mod director;
-pub mod directory;
 mod domains;
-mod duty;
 pub mod entry;
 mod handle;
-pub mod lane;
-mod links;
-pub mod metadata;
-mod operate;
-pub mod peer;
-mod pins;
-pub mod placement;
-mod plan;
-mod proposals;
-mod purge;
-mod quota;
-pub mod raft;
+mod membership;
+mod network;
 mod rate;
-mod report;
-mod slots;
 mod start;
-mod status;
-pub mod steward;
-mod surroundings;
-pub mod tenure;
 mod throttle;
-pub mod trace;
-mod tune;
 
 #[cfg(test)]
 mod tests;
@@ -54,25 +28,28 @@ pub use ultrakv_actors::{
     ActorInfo, ActorState, BlockPut, BudgetError, Deadline, Domain, DomainTag, LeasedBlock,
     PutError, RequestError, ShardReport, Stored,
 };
+pub use ultrakv_cluster_protocol::{Epoch, directory, metadata, placement, rebalance as steward};
+pub use ultrakv_cluster_raft::{self as raft, tenure};
+pub use ultrakv_cluster_transport::{self as lane, peer, trace};
+pub use ultrakv_wire::{Incarnation, NodeId, frame as wire};
 
-pub use access::{AccessError, TokenGrant, TokenStanding};
+pub use admin::access::{AccessError, TokenGrant, TokenStanding};
+pub use admin::operate::{
+    JobKind, JobReport, JoinReport, LayoutReport, NodeLayout, OperateError, SteppedAside,
+};
+pub use admin::pins::{PinError, PinReport};
+pub use admin::purge::{PurgeError, PurgeReport};
+pub use admin::quota::ServiceUse;
+pub use admin::report::{NodeAnswer, NodeReport};
+pub use admin::slots::{SlotMap, SlotRange};
+pub use admin::status::{
+    Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,
+};
 pub use domains::UnknownService;
 pub use entry::{EntryError, EntryFound, EntryOptions, EntryRefusal, OnlyIf};
 pub use handle::ClusterHandle;
 pub use metadata::{JobId, JobState, QuotaRecord, TokenDigest, TokenRecord};
-pub use operate::{
-    JobKind, JobReport, JoinReport, LayoutReport, NodeLayout, OperateError, SteppedAside,
-};
-pub use pins::{PinError, PinReport};
-pub use plan::{ClusterPlan, MemberPlan};
-pub use purge::{PurgeError, PurgeReport};
-pub use quota::ServiceUse;
 pub use rate::{Allowance, ClientKey, crowd};
-pub use report::{NodeAnswer, NodeReport};
-pub use slots::{Epoch, SlotMap, SlotRange};
+pub use start::plan::{ClusterPlan, MemberPlan};
 pub use start::{ClusterStartError, block_reports};
-pub use status::{
-    Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,
-};
 pub use throttle::Throttle;
-pub use ultrakv_wire::{Incarnation, NodeId, frame as wire};

@@ -14,8 +14,8 @@
 //! It must never know who a client is, nor what it asks for.
 
 pub mod crowd;
+mod local_bucket;
 mod meter;
-mod purse;
 #[cfg(test)]
 mod tests;
 
@@ -29,14 +29,15 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{Entropy, EntropyError};
 use ultrakv_cache::entry_slot;
+use ultrakv_cluster_raft::Consensus;
+use ultrakv_cluster_transport::peer::{Callers, Parcel, Refused};
 use ultrakv_config::Rate;
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::{Kind, WireError};
 
+use self::local_bucket::{Known, Purses};
 use self::meter::{Draw, Meter};
-use self::purse::{Known, Purses};
-use crate::peer::{Callers, Parcel, Refused};
-use crate::raft::Consensus;
-use crate::wire::{Kind, WireError};
-use crate::{ClusterHandle, NodeId};
+use crate::handle::ClusterHandle;
 
 /// Clients that a node remembers at once: 1.5 MiB of buckets and 4 MiB of purses, whoever comes.
 const CLIENTS_MAX: usize = 1 << 16;

@@ -3,6 +3,10 @@
 //!
 //! It decides nothing that the plan does not say. Other nodes are answered as soon as the part that answers is there.
 
+mod check;
+pub(crate) mod control;
+pub(crate) mod plan;
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,37 +16,38 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use ultrakv_actors::{ChildSpec, EntropyError, Node, StartError};
-
-use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports};
-use crate::book::Book;
-use crate::control::ControlRuntime;
-use crate::director::{self, Directed, Origin, Phase};
-use crate::directory::{Directory, Tier};
-use crate::duty::{Failed, duty};
-use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, Tenured};
-use crate::handle::{ClusterHandle, Inner};
-use crate::lane::mesh::{Mesh, MeshPlan};
-use crate::lane::tls::{CertsError, ClusterName, Credentials, Identity};
-use crate::lane::{
-    BulkLane, BulkLimits, BulkPlan, BulkSecurity, LaneError, QuicLane, QuicLimits, QuicPlan,
-};
-use crate::links::{Desks, Lanes, Nobody};
-use crate::metadata::{
+use ultrakv_cluster_protocol::directory::{Directory, Tier};
+use ultrakv_cluster_protocol::metadata::{
     Addresses, COMMANDS_VERSION, Command, JobId, MemberCapacity, MemberJoin, VersionRange,
 };
-use crate::peer::{Callers, Responder};
-use crate::plan::{ClusterPlan, MemberPlan};
-use crate::proposals::{Records, SlotProposals};
-use crate::raft::{
+use ultrakv_cluster_protocol::rebalance::{Steward, StewardRules, StewardWorld};
+use ultrakv_cluster_raft::tenure::{TenureCell, TenurePlan, Tenures};
+use ultrakv_cluster_raft::{
     self, Consensus, ConsensusError, ConsensusPlan, RaftTiming, SnapshotRules, Storage, VoterRules,
 };
+use ultrakv_cluster_transport::mesh::{Mesh, MeshPlan};
+use ultrakv_cluster_transport::peer::{Callers, Responder};
+use ultrakv_cluster_transport::tls::{CertsError, ClusterName, Credentials, Identity};
+use ultrakv_cluster_transport::{
+    BulkLane, BulkLimits, BulkPlan, BulkSecurity, LaneError, QuicLane, QuicLimits, QuicPlan,
+};
+use ultrakv_wire::{Incarnation, NodeId};
+
+use crate::admin::report::Reported;
+use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports};
+use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, Tenured};
+use crate::handle::{ClusterHandle, Inner};
+use crate::membership;
+use crate::membership::layout::Surroundings;
+use crate::membership::proposals::{Records, SlotProposals};
+use crate::membership::worker::{Failed, duty};
+use crate::membership::{Directed, Origin, Phase};
+use crate::network::addresses::Book;
+use crate::network::dispatch::{Desks, Lanes, Nobody};
 use crate::rate::Rates;
-use crate::report::Reported;
-use crate::steward::{Steward, StewardRules, StewardWorld};
-use crate::surroundings::Surroundings;
-use crate::tenure::{TenureCell, TenurePlan, Tenures};
+use crate::start::control::ControlRuntime;
+use crate::start::plan::{ClusterPlan, MemberPlan};
 use crate::throttle::Throttle;
-use crate::{Incarnation, NodeId};
 
 /// How long a start waits for its place in the cluster. A node that was not let in by then opens its doors all the same, and
 /// says so there.
@@ -474,7 +479,7 @@ fn consensus_folder(data: &Path) -> PathBuf {
 
 /// Where the log of a node lies.
 pub(crate) fn log_folder(data: &Path) -> PathBuf {
-    raft::log_folder(&consensus_folder(data))
+    ultrakv_cluster_raft::log_folder(&consensus_folder(data))
 }
 
 /// What this node tells of itself.
@@ -566,7 +571,7 @@ fn proposing(consensus: &Consensus, proposals: &Arc<SlotProposals>) -> ChildSpec
 fn directing(directed: &Arc<Directed>) -> ChildSpec {
     let directed = Arc::clone(directed);
     duty("membership", "MembershipActor", move || {
-        director::run(Arc::clone(&directed))
+        membership::run(Arc::clone(&directed))
     })
 }
 

@@ -474,7 +474,7 @@ async fn a_service_at_its_quota_loses_its_own_and_the_clusters_word_replaces_the
 async fn a_node_whose_consensus_stopped_is_told_to_end() {
     let rig = Rig::start().await;
     let consensus = &rig.cluster.inner.directed.consensus;
-    raft::tests::bench::log_newer_item(consensus).await;
+    assert!(!consensus.append_unreadable_entry().await);
     let failed = tokio::time::timeout(Duration::from_secs(120), rig.cluster.failed());
     let error = failed.await.expect("it says so by itself");
     assert_eq!(error.code(), "control_fatal");

@@ -20,35 +20,38 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Entropy, Node};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::{DoorSettings, LimitSettings, Settings, Warning};
+use ultrakv_gateway_business::BusinessState;
+use ultrakv_gateway_business::forward::Forwarder;
+use ultrakv_gateway_business::service::{Catalogue, ProfileError};
+use ultrakv_gateway_business::task::document::Writer;
+use ultrakv_gateway_business::task::export::Exporter;
+use ultrakv_gateway_business::task::{LOOK_EVERY, Listener, RUNNING_NODE_MAX, Tasks, TasksPlan};
+use ultrakv_gateway_business::webhook::Webhooks;
+use ultrakv_gateway_business::workflow::{Steps, Workflows};
+use ultrakv_gateway_core::audit::{Audit, Writing};
+use ultrakv_gateway_core::auth::login::Desk;
+use ultrakv_gateway_core::auth::tries::Tries;
+use ultrakv_gateway_core::auth::{Access, AuthError, Door, Places, ServiceNetworks};
 use ultrakv_gateway_core::gate::Gate;
-use ultrakv_gateway_kv::{BinaryProtocol, KvState};
-use ultrakv_model::Engine;
-
-use crate::audit::{Audit, Writing};
-use crate::auth::login::Desk;
-use crate::auth::tries::Tries;
-use crate::auth::{Access, AuthError, Door, Places, ServiceNetworks};
-use crate::backend::{EmbeddedBackend, Model, Servers};
-use crate::door;
-use crate::figures::GATHERERS_MAX;
-use crate::forward::Forwarder;
-use crate::limits::rate::RateGate;
-use crate::limits::{self, Limits};
-use crate::openapi;
-use crate::outbound::{Outbound, TargetError};
-use crate::process::Processor;
-use crate::server::{
+use ultrakv_gateway_core::limits;
+use ultrakv_gateway_core::limits::Limits;
+use ultrakv_gateway_core::limits::rate::RateGate;
+use ultrakv_gateway_core::outbound::{Outbound, TargetError};
+use ultrakv_gateway_core::server::{
     BoundDoor, DoorPlan, ListeningDoor, LocalSocket, LocalSocketError, OpenConnections, OpenDoor,
     Tls, TlsError,
 };
-use crate::service::{self, Catalogue, ProfileError};
-use crate::stack::Stack;
+use ultrakv_gateway_core::stack::Stack;
+use ultrakv_gateway_inference::backend::{Model, Servers};
+use ultrakv_gateway_inference::process::Processor;
+use ultrakv_gateway_inference::stats::{GATHERERS_MAX, StatsSources};
+use ultrakv_gateway_kv::{BinaryProtocol, KvState};
+use ultrakv_model::Engine;
+
+use crate::admin::quotas;
+use crate::embedded::EmbeddedBackend;
+use crate::routes::Routes;
 use crate::state::AppState;
-use crate::task::document::Writer;
-use crate::task::export::Exporter;
-use crate::task::{LOOK_EVERY, Listener, RUNNING_NODE_MAX, Tasks, TasksPlan};
-use crate::webhook::Webhooks;
-use crate::workflow::{Steps, Workflows};
 
 /// Connections of the admin door: operators and probes, not clients.
 const ADMIN_CONNECTIONS_MAX: u32 = 256;
@@ -352,49 +355,76 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     let draining = CancellationToken::new();
     access.follow(&draining);
     let settings = Arc::new(settings);
-    let state = AppState {
-        kv: KvState::new(
-            cluster.clone(),
-            Arc::clone(&settings),
-            local.as_ref().map(LocalSocket::name),
-        ),
-        processor,
+    let socket = local.as_ref().map(LocalSocket::name);
+    let kv = KvState::new(cluster.clone(), Arc::clone(&settings), socket);
+    let rates = RateGate::new(Door::Http, &settings, Arc::new(cluster.clone()));
+    let leases = kv.clone();
+    let stats = StatsSources {
+        processor: processor.clone(),
+        cluster: cluster.clone(),
+        settings: Arc::clone(&settings),
+        limits: limits.clone(),
+        connections,
+        blocks_leased: Arc::new(move || leases.blocks_leased()),
+        gatherers: Arc::new(Semaphore::new(GATHERERS_MAX)),
+        draining: draining.clone(),
+        uptime: clock.stopwatch(),
+    };
+    let business = BusinessState {
+        processor: processor.clone(),
         tasks: tasks.clone(),
         webhooks: webhooks.clone(),
-        rates: RateGate::new(Door::Http, &settings, Arc::new(cluster.clone())),
+        cluster: cluster.clone(),
+        outbound: outbound.clone(),
         forwarder: Forwarder::new(cluster.clone()),
+        settings: Arc::clone(&settings),
+        clock: clock.clone(),
+        access: access.clone(),
+        rates: rates.clone(),
+        catalogue,
+        stats: stats.clone(),
+    };
+    let app = AppState {
+        processor,
+        tasks: tasks.clone(),
         cluster,
         engine,
         outbound,
-        settings,
+        settings: Arc::clone(&settings),
         warnings: warnings.into(),
         clock: clock.clone(),
         recorded: recorded.clone(),
         access: access.clone(),
         desk: Desk::new(clock.clone()),
-        limits: limits.clone(),
-        catalogue,
-        connections,
-        gatherers: Arc::new(Semaphore::new(GATHERERS_MAX)),
-        draining: draining.clone(),
-        uptime: clock.stopwatch(),
+        stats,
     };
-    door::quotas::warn_of_small(&state);
+    quotas::warn_of_small(&app);
     let gate = Gate {
         access: access.clone(),
-        rates: state.rates.clone(),
+        rates: rates.clone(),
         limits: limits.clone(),
         clock: clock.clone(),
     };
-    let http = http.with_binary(Arc::new(BinaryProtocol::new(state.kv.clone(), gate)), local);
-    let opener = Opener { state, access };
-    let admin = opener.open(admin, Door::Admin, admin_limits);
+    let http = http.with_binary(Arc::new(BinaryProtocol::new(kv.clone(), gate)), local);
+    let routes = Routes { app, business, kv };
+    let serve = |listening: ListeningDoor, door: Door, limits: Limits| {
+        let (router, paths) = routes.of(door);
+        let stack = Stack {
+            door,
+            rates: rates.at(door),
+            access: access.clone(),
+            limits,
+            clock: clock.clone(),
+        };
+        listening.open(stack.around(router, paths), clock.clone())
+    };
+    let admin = serve(admin, Door::Admin, admin_limits);
     let services = services.into_iter().map(|(door, listening)| {
-        let limits = Limits::new(door, clock.clone(), &opener.state.settings.limits);
-        (door.name(), opener.open(listening, door, limits))
+        let limits = Limits::new(door, clock.clone(), &settings.limits);
+        (door.name(), serve(listening, door, limits))
     });
     let services: BTreeMap<&'static str, OpenDoor> = services.collect();
-    let http = opener.open(http, Door::Http, limits);
+    let http = serve(http, Door::Http, limits);
     tracing::info!(http = %http.address(), admin = %admin.address(), "the doors are open");
     for (service, door) in &services {
         tracing::info!(service, address = %door.address(), "a service's door is open");
@@ -410,38 +440,6 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         writing,
         clock,
     })
-}
-
-/// What every door is opened with.
-struct Opener {
-    state: AppState,
-    access: Access,
-}
-
-impl Opener {
-    /// Opens a door with its own routes behind everything that stands before them.
-    fn open(&self, listening: ListeningDoor, door: Door, limits: Limits) -> OpenDoor {
-        let service = self.state.catalogue.find(door.name());
-        let (router, paths) = match (door, service) {
-            (Door::Service(_), Some(service)) => {
-                service::door::routes(service, &self.state.settings)
-            }
-            (Door::Http, _) => {
-                openapi::finish(door, door::routes(door).merge(self.state.kv.router()))
-            }
-            _ => openapi::finish(door, door::routes(door)),
-        };
-        let clock = self.state.clock.clone();
-        let stack = Stack {
-            door,
-            rates: self.state.rates.at(door),
-            access: self.access.clone(),
-            limits,
-            clock: clock.clone(),
-        };
-        let router = router.with_state(self.state.clone());
-        listening.open(stack.around(router, paths), clock)
-    }
 }
 
 impl Gateway {

@@ -1,29 +1,54 @@
-//! The gateway: starts the listeners, and serves inference, the business services and the admin API.
+//! The gateway: starts the listeners and serves the admin API.
 //!
-//! Listeners, authentication, limits and errors are in `ultrakv-gateway-core`; the block and entry APIs are in
-//! `ultrakv-gateway-kv`. A route in [`door`] turns a request into one call on the cluster's handle or on the [`process`] path.
+//! The other APIs are crates of their own: `ultrakv-gateway-kv` (blocks and entries), `ultrakv-gateway-inference` and
+//! `ultrakv-gateway-business`. All build on `ultrakv-gateway-core` (listeners, authentication, limits and errors).
 
-pub mod admission;
-pub mod backend;
-pub mod door;
-mod figures;
-mod forward;
+mod admin;
+mod embedded;
 mod gateway;
-pub mod gateway_actor;
-pub mod process;
-pub mod service;
-pub mod service_actor;
+mod routes;
 pub mod state;
-pub mod task;
 pub mod telemetry;
-mod webhook;
-pub mod workflow;
 
-use ultrakv_gateway_core::{audit, openapi, server, stack};
+#[cfg(test)]
+mod tests;
+
+pub use ultrakv_gateway_business::{service, task, workflow};
+pub use ultrakv_gateway_core::server::TlsError;
 pub use ultrakv_gateway_core::{auth, edge, extract, limits, outbound, problem};
+pub use ultrakv_gateway_inference::{admission, gateway_actor, process, service_actor};
 
 pub use auth::Caller;
 pub use gateway::{Gateway, GatewayParts, HeldDoors, StartError, hold, open, start};
 pub use problem::Problem;
-pub use server::TlsError;
 pub use state::AppState;
+
+pub mod backend {
+    //! Model backends: the embedded engine, and external servers.
+
+    pub use ultrakv_gateway_inference::backend::*;
+
+    pub use crate::embedded::EmbeddedBackend;
+}
+
+pub mod door {
+    //! The inference routes with the gateway's state.
+
+    pub mod openai {
+        //! The `OpenAI` API.
+
+        /// Its routes.
+        pub fn router() -> utoipa_axum::router::OpenApiRouter<crate::AppState> {
+            ultrakv_gateway_inference::api::openai::router()
+        }
+    }
+
+    pub mod process {
+        //! The native `process` API.
+
+        /// Its routes.
+        pub fn router() -> utoipa_axum::router::OpenApiRouter<crate::AppState> {
+            ultrakv_gateway_inference::api::process::router()
+        }
+    }
+}

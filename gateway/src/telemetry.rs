@@ -8,10 +8,9 @@ mod exposition;
 mod names;
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
+use ultrakv_gateway_inference::stats::Figures;
 
 pub(crate) use self::exposition::{Exposition, TEXT_FORMAT};
-
-use crate::figures::Figures;
 
 /// Says what the doors' own metrics mean. Call it once, when the recorder is installed.
 pub fn describe() {
@@ -163,5 +162,5 @@ pub(crate) fn summary(figures: &Figures) -> String {
 }
 
 fn mebibytes(bytes: u64) -> f64 {
-    crate::figures::float(bytes) / 1_048_576.0
+    ultrakv_gateway_inference::stats::float(bytes) / 1_048_576.0
 }

@@ -1,5 +1,5 @@
-//! The rules of the house as tests: allowed arrows, one home for each framework, module docs, file
-//! sizes, dead files, pure rooms. It reads manifests and sources as text and runs nothing of ours.
+//! The workspace's structural rules as tests: allowed dependencies, one home for each framework, crates without I/O, module
+//! comments, sizes and dead files. They read manifests and sources as text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,71 +7,84 @@ use std::path::{Path, PathBuf};
 
 const LINES_MAX: usize = 700;
 
-/// Which rooms a room may import. The staircase is `node → gateway → cluster → actors → cache`;
-/// `model` and `services` stand beside it, `config` below everything but `cache`, `model` and `services`.
-const ARROWS: &[(&str, &[&str])] = &[
-    ("cache", &[]),
-    ("config", &[]),
-    ("model", &["cache"]),
-    ("lab", &["cache", "model"]),
-    ("services", &[]),
-    ("wire", &[]),
-    ("actors", &["cache", "config", "wire"]),
-    ("cluster", &["actors", "cache", "config", "wire"]),
+/// The lines of one crate, without its tests.
+const CRATE_LINES_MAX: usize = 25_000;
+
+/// Each crate's folder, and the workspace crates that it may depend on.
+const ARROWS: &[(&str, &str)] = &[
+    ("cache", ""),
+    ("config", ""),
+    ("model", "cache"),
+    ("lab", "cache model"),
+    ("services", ""),
+    ("wire", ""),
+    ("actors", "cache config wire"),
+    ("cluster/protocol", "cache config wire"),
+    ("cluster/transport", "actors wire"),
     (
-        "gateway/core",
-        &["actors", "cache", "cluster", "config", "wire"],
+        "cluster/raft",
+        "actors cluster-protocol cluster-transport wire",
     ),
     (
+        "cluster",
+        "actors cache cluster-protocol cluster-raft cluster-transport config wire",
+    ),
+    ("gateway/core", "actors cache cluster config wire"),
+    (
         "gateway/kv",
-        &[
-            "actors",
-            "cache",
-            "cluster",
-            "config",
-            "gateway-core",
-            "wire",
-        ],
+        "actors cache cluster config gateway-core wire",
+    ),
+    (
+        "gateway/inference",
+        "actors cache cluster config gateway-core",
+    ),
+    (
+        "gateway/business",
+        "actors cache cluster config gateway-core gateway-inference services",
     ),
     (
         "gateway",
-        &[
-            "actors",
-            "cache",
-            "cluster",
-            "config",
-            "gateway-core",
-            "gateway-kv",
-            "model",
-            "services",
-        ],
+        "actors cache cluster config gateway-business gateway-core gateway-inference gateway-kv model",
     ),
     (
         "node",
-        &[
-            "actors", "cache", "cluster", "config", "gateway", "lab", "model", "services",
-        ],
+        "actors cache cluster config gateway lab model services",
     ),
     (
         "tests",
-        &[
-            "actors", "cache", "cluster", "config", "gateway", "model", "node", "services", "wire",
-        ],
+        "actors cache cluster config gateway model node services wire",
     ),
-    ("chaos", &["actors", "cache", "cluster", "tests"]),
+    ("chaos", "actors cache cluster tests"),
 ];
 
-/// A framework may be named only by the manifests of its homes.
+const HTTP: &[&str] = &[
+    "gateway",
+    "gateway/business",
+    "gateway/core",
+    "gateway/inference",
+    "gateway/kv",
+];
+
+/// The crates that may depend on each framework.
 const HOMES: &[(&str, &[&str])] = &[
-    ("ractor", &["actors", "cluster", "gateway"]),
-    ("ractor_cluster", &["cluster"]),
-    ("openraft", &["cluster"]),
-    ("quinn", &["cluster"]),
-    ("sled", &["actors", "cluster"]),
+    (
+        "ractor",
+        &[
+            "actors",
+            "cluster",
+            "cluster/transport",
+            "gateway/business",
+            "gateway/inference",
+        ],
+    ),
+    ("ractor_cluster", &["cluster/transport"]),
+    ("openraft", &["cluster/raft"]),
+    ("quinn", &["cluster/transport"]),
+    ("sled", &["cluster/raft"]),
     ("cudarc", &["actors"]),
-    ("axum", &["gateway", "gateway/core", "gateway/kv"]),
-    ("hyper", &["gateway", "gateway/core", "gateway/kv"]),
-    ("utoipa", &["gateway", "gateway/core", "gateway/kv"]),
+    ("axum", HTTP),
+    ("hyper", HTTP),
+    ("utoipa", HTTP),
     ("tokenizers", &["model"]),
     ("krilla", &["services"]),
     ("pulldown-cmark", &["services"]),
@@ -79,9 +92,9 @@ const HOMES: &[(&str, &[&str])] = &[
     ("clap", &["chaos", "lab", "node", "tests"]),
 ];
 
-/// A room that must replay from its inputs: no I/O, no clock, no threads, no runtime.
+/// A deterministic crate: no I/O, no clock, no threads, no runtime.
 struct Pure {
-    room: &'static str,
+    folder: &'static str,
     /// Everything its manifest may name.
     dependencies: &'static [&'static str],
     /// What its sources must not name, beyond [`BANNED`].
@@ -90,7 +103,7 @@ struct Pure {
 
 const PURE: &[Pure] = &[
     Pure {
-        room: "cache",
+        folder: "cache",
         dependencies: &[
             "blake3",
             "thiserror",
@@ -101,7 +114,7 @@ const PURE: &[Pure] = &[
         banned: &["std::io"],
     },
     Pure {
-        room: "wire",
+        folder: "wire",
         dependencies: &[
             "bytes",
             "getrandom",
@@ -113,7 +126,24 @@ const PURE: &[Pure] = &[
         banned: &[],
     },
     Pure {
-        room: "services",
+        folder: "cluster/protocol",
+        dependencies: &[
+            "blake3",
+            "bytes",
+            "parking_lot",
+            "rmp-serde",
+            "serde",
+            "thiserror",
+            "ultrakv-cache",
+            "ultrakv-config",
+            "ultrakv-wire",
+            "xxhash-rust",
+        ],
+        // Readers of the directory run beside its writer, so it has locks.
+        banned: &["std::io", "Entropy"],
+    },
+    Pure {
+        folder: "services",
         dependencies: &[
             "caseless",
             "krilla",
@@ -144,7 +174,6 @@ const BANNED: &[&str] = &[
     "std::process",
     "std::env",
     "tokio",
-    "parking_lot",
 ];
 
 fn root() -> PathBuf {
@@ -154,7 +183,7 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-/// Every file of the house with this extension, without build outputs.
+/// Every file of the workspace with this extension, without build outputs.
 fn files(extension: &str) -> Vec<PathBuf> {
     fn walk(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(folder).expect("the folder is readable") {
@@ -179,8 +208,8 @@ fn files(extension: &str) -> Vec<PathBuf> {
     found
 }
 
-fn manifest(room: &str) -> toml::Table {
-    let text = fs::read_to_string(root().join(room).join("Cargo.toml")).expect("a manifest");
+fn manifest(member: &str) -> toml::Table {
+    let text = fs::read_to_string(root().join(member).join("Cargo.toml")).expect("a manifest");
     text.parse().expect("the manifest parses")
 }
 
@@ -204,7 +233,7 @@ fn assert_none(what: &str, found: &[String]) {
 }
 
 #[test]
-fn every_room_is_in_the_arrow_table() {
+fn every_crate_is_in_the_arrow_table() {
     let text = fs::read_to_string(root().join("Cargo.toml")).expect("the root manifest");
     let table: toml::Table = text.parse().expect("the root manifest parses");
     let members: BTreeSet<&str> = table["workspace"]["members"]
@@ -213,59 +242,58 @@ fn every_room_is_in_the_arrow_table() {
         .iter()
         .filter_map(toml::Value::as_str)
         .collect();
-    let rooms: BTreeSet<&str> = ARROWS.iter().map(|(room, _)| *room).collect();
-    assert_eq!(members, rooms);
+    let listed: BTreeSet<&str> = ARROWS.iter().map(|(member, _)| *member).collect();
+    assert_eq!(members, listed);
 }
 
 #[test]
-fn rooms_import_only_rooms_below_them() {
+fn crates_import_only_crates_below_them() {
     let mut found = Vec::new();
-    for (room, below) in ARROWS {
-        for name in keys(&manifest(room), "dependencies") {
+    for (member, below) in ARROWS {
+        for name in keys(&manifest(member), "dependencies") {
             if let Some(target) = name.strip_prefix("ultrakv-")
-                && !below.contains(&target)
+                && !below.split(' ').any(|allowed| allowed == target)
             {
-                found.push(format!("{room} -> {target}"));
+                found.push(format!("{member} -> {target}"));
             }
         }
     }
-    assert_none("arrows that the staircase forbids", &found);
+    assert_none("forbidden dependencies", &found);
 }
 
 #[test]
 fn frameworks_live_in_their_homes_only() {
     let mut found = Vec::new();
-    for (room, _) in ARROWS {
-        for name in keys(&manifest(room), "dependencies") {
+    for (member, _) in ARROWS {
+        for name in keys(&manifest(member), "dependencies") {
             if let Some((_, homes)) = HOMES.iter().find(|(framework, _)| *framework == name)
-                && !homes.contains(room)
+                && !homes.contains(member)
             {
-                found.push(format!("{name} in {room}; its homes are {homes:?}"));
+                found.push(format!("{name} in {member}; its homes are {homes:?}"));
             }
         }
     }
-    assert_none("frameworks away from home", &found);
+    assert_none("frameworks outside their crates", &found);
 }
 
 #[test]
-fn pure_rooms_name_nothing_that_does_io() {
+fn pure_crates_name_nothing_that_does_io() {
     let mut found = Vec::new();
     for pure in PURE {
-        for name in keys(&manifest(pure.room), "dependencies") {
+        for name in keys(&manifest(pure.folder), "dependencies") {
             if !pure.dependencies.contains(&name.as_str()) {
-                found.push(format!("{name} in {}", pure.room));
+                found.push(format!("{name} in {}", pure.folder));
             }
         }
     }
-    assert_none("dependencies that pure rooms must not have", &found);
+    assert_none("dependencies that pure crates must not have", &found);
 
     let mut found = Vec::new();
     for pure in PURE {
-        let sources = root().join(pure.room).join("src");
-        for path in files("rs")
-            .into_iter()
-            .filter(|path| path.starts_with(&sources))
-        {
+        let sources = root().join(pure.folder).join("src");
+        for path in files("rs").into_iter().filter(|path| {
+            path.starts_with(&sources) && !path.ends_with("directory/tests/threads.rs")
+        }) {
             let text = fs::read_to_string(&path).expect("the source is readable");
             for (number, line) in text.lines().enumerate() {
                 let code = line.split("//").next().unwrap_or_default();
@@ -277,7 +305,7 @@ fn pure_rooms_name_nothing_that_does_io() {
             }
         }
     }
-    assert_none("clocks, threads or I/O in pure rooms", &found);
+    assert_none("clocks, threads or I/O in pure crates", &found);
 }
 
 #[test]
@@ -307,6 +335,31 @@ fn no_file_is_crowded() {
         })
         .collect();
     assert_none(&format!("files over {LINES_MAX} lines"), &found);
+}
+
+#[test]
+fn no_crate_is_too_large() {
+    let sources = files("rs");
+    let mut found = Vec::new();
+    for (member, _) in ARROWS {
+        let folder = root().join(member).join("src");
+        let is_product =
+            |path: &&PathBuf| path.starts_with(&folder) && !shown(path).contains("/tests");
+        let lines: usize = sources
+            .iter()
+            .filter(is_product)
+            .map(|path| {
+                let text = fs::read_to_string(path).expect("the source is readable");
+                text.lines()
+                    .take_while(|line| *line != "mod tests {")
+                    .count()
+            })
+            .sum();
+        if lines > CRATE_LINES_MAX {
+            found.push(format!("{member}: {lines} lines"));
+        }
+    }
+    assert_none(&format!("crates over {CRATE_LINES_MAX} lines"), &found);
 }
 
 #[test]
@@ -401,32 +454,32 @@ fn nothing_is_left_open_or_silenced() {
 }
 
 #[test]
-fn every_room_holds_the_root_lints() {
+fn every_crate_holds_the_root_lints() {
     let found: Vec<String> = ARROWS
         .iter()
-        .filter(|(room, _)| {
-            let inherits = manifest(room)
+        .filter(|(member, _)| {
+            let inherits = manifest(member)
                 .get("lints")
                 .and_then(|lints| lints.get("workspace"))
                 .and_then(toml::Value::as_bool);
             inherits != Some(true)
         })
-        .map(|(room, _)| (*room).to_owned())
+        .map(|(member, _)| (*member).to_owned())
         .collect();
-    assert_none("rooms without `lints.workspace = true`", &found);
+    assert_none("crates without `lints.workspace = true`", &found);
 }
 
-/// A room without examples spares cargo a look at all its docs; one that is written there later would never be run.
+/// `doctest = false` saves build time, but an example added to such a crate would never run.
 #[test]
 fn every_example_in_the_docs_is_run() {
     let (sources, mut found) = (files("rs"), Vec::new());
-    for (room, _) in ARROWS {
-        let told = manifest(room);
-        let runs = told.get("lib").and_then(|lib| lib.get("doctest"));
+    for (member, _) in ARROWS {
+        let table = manifest(member);
+        let runs = table.get("lib").and_then(|lib| lib.get("doctest"));
         if runs.and_then(toml::Value::as_bool) != Some(false) {
             continue;
         }
-        let folder = root().join(room);
+        let folder = root().join(member);
         for path in sources.iter().filter(|path| path.starts_with(&folder)) {
             let text = fs::read_to_string(path).expect("the source is readable");
             let mut is_open = false;
@@ -447,14 +500,14 @@ fn every_example_in_the_docs_is_run() {
 }
 
 #[test]
-fn the_readme_maps_every_room_and_tests_the_whole_workspace() {
+fn the_readme_maps_every_crate_and_tests_the_whole_workspace() {
     let readme = fs::read_to_string(root().join("README.md")).expect("README.md");
     let found: Vec<String> = ARROWS
         .iter()
-        .filter(|(room, _)| !readme.contains(&format!("`{room}/`")))
-        .map(|(room, _)| (*room).to_owned())
+        .filter(|(member, _)| !readme.contains(&format!("`{member}/`")))
+        .map(|(member, _)| (*member).to_owned())
         .collect();
-    assert_none("rooms that the README's map lacks", &found);
+    assert_none("crates that the README's map lacks", &found);
     assert!(
         readme.contains("cargo run --release -- demo"),
         "the README runs the demo"

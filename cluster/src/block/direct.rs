@@ -7,9 +7,10 @@ use ultrakv_actors::{
     Admission, BlockLease, BlockPut, Domain, Encoding, LeasedBlock, PutError, RequestError,
 };
 use ultrakv_cache::{BlockAddress, Codec};
+use ultrakv_wire::NodeId;
 
 use super::router::Order;
-use crate::{ClusterHandle, NodeId};
+use crate::handle::ClusterHandle;
 
 /// Where a block is, or where it belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

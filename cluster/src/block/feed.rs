@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 use ultrakv_actors::clock::Now;
 use ultrakv_actors::{BlockWatcher, BootId};
 use ultrakv_cache::{BlockKey, Codec};
-
-use super::message::LifeMark;
-use super::meters;
-use crate::NodeId;
-use crate::directory::{
+use ultrakv_cluster_protocol::directory::{
     Applied, BATCH_RECORDS_MAX, BatchBuilder, DirectoryKey, Dropped, Form, Life, Place,
     ReportOutcome, Reporter, Section, Tier,
 };
+use ultrakv_wire::NodeId;
+
+use super::message::LifeMark;
+use super::telemetry;
 
 /// Sections of one life in one batch.
 const SECTIONS_MAX: usize = 4;
@@ -156,7 +156,7 @@ impl BlockReports {
             *known = sequence.max(*known);
         }
         drop(corrections);
-        meters::count(meters::CORRECTIONS, 1);
+        telemetry::count(telemetry::CORRECTIONS, 1);
         self.wake(false);
     }
 
@@ -209,7 +209,7 @@ impl BlockReports {
         let more = dropped.adds + dropped.removals - feed.dropped.adds - feed.dropped.removals;
         feed.dropped = dropped;
         drop(slot);
-        meters::count(meters::REPORTS_DROPPED, more);
+        telemetry::count(telemetry::REPORTS_DROPPED, more);
         self.wake(is_full);
     }
 }
@@ -310,7 +310,7 @@ impl BlockReports {
                 from: 0,
                 asked: false,
             });
-            meters::count(meters::INVENTORIES, 1);
+            telemetry::count(telemetry::INVENTORIES, 1);
         }
         let mut room = batch
             .room()

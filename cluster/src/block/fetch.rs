@@ -16,22 +16,22 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{BootId, Domain, DomainTag, LeasedBlock};
 use ultrakv_cache::{ArenaId, BlockAddress, BlockHeader, BlockKey, Codec};
+use ultrakv_cluster_protocol::directory::{BlockHolder, Place};
+use ultrakv_cluster_transport::peer::{Callers, Parcel, PeerError};
+use ultrakv_cluster_transport::trace;
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::Kind;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::environment::{BlockLayout, Standing};
 use super::feed::BlockReports;
-use super::gates::PeerGates;
+use super::hedge::{DELAY_MAX, Pace};
 use super::message::{
     Found, LifeMark, NAMES_MAX, Pieces, ReadAnswer, ReadAsk, pack_places, unpack_found,
 };
-use super::meters;
 use super::options::BlockOptions;
-use super::pace::{DELAY_MAX, Pace};
-use super::world::{BlockLayout, Standing};
-use crate::NodeId;
-use crate::directory::{BlockHolder, Place};
-use crate::peer::{Callers, Parcel, PeerError};
-use crate::trace;
-use crate::wire::Kind;
+use super::peer_limits::PeerGates;
+use super::telemetry;
 
 /// Blocks on their way at once; what is more is a miss.
 const FLIGHTS_MAX: usize = 16_384;
@@ -201,7 +201,7 @@ impl Fetcher {
             led.push((want, landing));
         }
         drop(flights);
-        meters::count(meters::SHARED, shared);
+        telemetry::count(telemetry::SHARED, shared);
         if led.is_empty() {
             return boarded;
         }
@@ -494,7 +494,7 @@ impl Chase {
                 });
             }
         }
-        meters::count(meters::MISSED, missed);
+        telemetry::count(telemetry::MISSED, missed);
     }
 
     /// Asks the next holder of each of these blocks, one frame a node for as many as it may have. A block that nobody else could
@@ -515,7 +515,7 @@ impl Chase {
             } else if block.asked == 0
                 && let Some(landing) = block.landing.take()
             {
-                meters::count(meters::MISSED, 1);
+                telemetry::count(telemetry::MISSED, 1);
                 landing.tell(Landed::Missed);
             }
         }
@@ -571,7 +571,7 @@ impl Chase {
                 };
                 let before = self.groups;
                 self.launch(places);
-                meters::count(meters::HEDGED, self.groups - before);
+                telemetry::count(telemetry::HEDGED, self.groups - before);
             }
             Step::Answered {
                 group,
@@ -648,14 +648,14 @@ impl Chase {
             match taken {
                 Taken::Block(found) => {
                     if let Some(landing) = block.landing.take() {
-                        meters::count(meters::FETCHED, 1);
+                        telemetry::count(telemetry::FETCHED, 1);
                         landing.tell(Landed::Block(found));
                     }
                 }
                 Taken::Absent => block.correct(&self.fetcher.reports, node, &lives),
                 Taken::Wrong => {
                     tracing::warn!(%node, key = ?block.address.key, "a block arrived damaged");
-                    meters::count(meters::CORRUPT, 1);
+                    telemetry::count(telemetry::CORRUPT, 1);
                     block.correct(&self.fetcher.reports, node, &lives);
                 }
                 // The same node once more, as long as each frame brings something.

@@ -8,14 +8,14 @@ use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Domain, LeasedBlock, RequestError};
 use ultrakv_cache::{BlockAddress, Pin, PinOutcome};
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::Kind;
 
+use super::environment::Standing;
 use super::message::{Act, ActAsk, Code, NAMES_MAX, pack_places, pin_number};
 use super::router::{BlockRouter, Inner};
 use super::serve::act_here;
-use super::world::Standing;
 use super::write::request_error;
-use crate::NodeId;
-use crate::wire::Kind;
 
 /// Which blocks are cached somewhere, and what keeps them.
 #[derive(Clone, Debug, Default)]

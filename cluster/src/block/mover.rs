@@ -23,19 +23,19 @@ use tokio::sync::watch;
 use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, DomainTag, RequestError};
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed};
+use ultrakv_cluster_protocol::directory::{DirectoryKey, Place};
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::Limits;
 
-use super::lacks::Lacks;
+use super::environment::{BlockArenas, BlockLayout, DirectorySource, Standing};
 use super::lineage::Waiting;
 use super::message::{Code, NAMES_MAX};
-use super::meters;
 use super::options::BlockOptions;
 use super::serve::domain_of;
-use super::world::{BlockArenas, BlockLayout, DirectorySource, Standing};
+use super::shortfall::Lacks;
+use super::telemetry;
 use super::write::Writer;
-use crate::NodeId;
-use crate::directory::{DirectoryKey, Place};
 use crate::throttle::Throttle;
-use crate::wire::Limits;
 
 /// Blocks looked at in one turn: their lookups are some tens of microseconds, and a drain stops within one.
 const PAGE_BLOCKS: u32 = 64;
@@ -327,8 +327,8 @@ impl Inner {
         self.progress
             .send_modify(|progress| progress.done_blocks += looked);
         let progress = *self.progress.borrow();
-        meters::show(
-            meters::MOVE_LEFT,
+        telemetry::show(
+            telemetry::MOVE_LEFT,
             progress.total_blocks.saturating_sub(progress.done_blocks),
         );
 
@@ -608,8 +608,8 @@ impl Inner {
             }
             fates.others.insert(key);
         }
-        meters::count(meters::MOVED, moved);
-        meters::count(meters::MOVED_BYTES, bytes);
+        telemetry::count(telemetry::MOVED, moved);
+        telemetry::count(telemetry::MOVED_BYTES, bytes);
         self.progress.send_modify(|progress| {
             progress.moved_blocks += moved;
             progress.moved_bytes += bytes;

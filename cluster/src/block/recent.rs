@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ultrakv_cache::{ArenaId, BlockKey};
-
-use crate::NodeId;
+use ultrakv_wire::NodeId;
 
 /// Blocks remembered: about half a megabyte, and some minutes of fetches.
 const SEEN_MAX: usize = 4_096;

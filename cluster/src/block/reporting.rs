@@ -8,13 +8,13 @@ use std::time::Duration;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{BootId, CacheHandle, ChildSpec};
+use ultrakv_cluster_protocol::directory::Applied;
+use ultrakv_wire::NodeId;
 
+use super::environment::RecordSink;
 use super::feed::{BlockReports, PageAsk, Wake};
-use super::meters;
 use super::options::BlockOptions;
-use super::world::RecordSink;
-use crate::NodeId;
-use crate::directory::Applied;
+use super::telemetry;
 
 /// Time between looks for what is to be sent again, and for inventories.
 const TICK: Duration = Duration::from_millis(100);
@@ -111,7 +111,7 @@ impl DirectoryReporting {
                     }
                     Err(_) => None,
                 };
-                meters::count(meters::BATCHES_FAILED, u64::from(applied.is_none()));
+                telemetry::count(telemetry::BATCHES_FAILED, u64::from(applied.is_none()));
                 let _ = myself.send_message(ReportingMsg::Settled { lives, applied });
             });
         }

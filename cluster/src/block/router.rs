@@ -12,22 +12,22 @@ use ultrakv_actors::{
     BlockPut, CacheHandle, ChildSpec, Domain, LeasedBlock, PutError, RequestError, Stored,
 };
 use ultrakv_cache::{BlockAddress, BlockKey, Pin};
+use ultrakv_cluster_protocol::directory::{Accept, BlockHolder, Place, Prefix};
+use ultrakv_cluster_transport::peer::Callers;
+use ultrakv_wire::NodeId;
 
-use super::ahead::Ahead;
+use super::environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink, Standing};
 use super::feed::BlockReports;
 use super::fetch::{CODECS, Fetcher, FetcherParts, Want};
-use super::gates::PeerGates;
-use super::meters;
 use super::mover::{BlockMover, MoverParts};
 use super::options::{Ack, BlockOptions};
+use super::peer_limits::PeerGates;
+use super::prefetch::Ahead;
 use super::recent::SeenOnce;
 use super::reporting::DirectoryReporting;
 use super::serve::{BlockService, ServiceParts};
-use super::world::{BlockArenas, BlockLayout, DirectorySource, RecordSink, Standing};
+use super::telemetry;
 use super::write::Writer;
-use crate::NodeId;
-use crate::directory::{Accept, BlockHolder, Place, Prefix};
-use crate::peer::Callers;
 use crate::throttle::Throttle;
 
 /// Calls whose second hits are being copied here at one time.
@@ -416,7 +416,7 @@ impl Inner {
             for put in copies {
                 let stored = cache.put(&domain, put, deadline).await;
                 let is_new = matches!(stored, Ok(Stored::Copies(_)));
-                meters::count(meters::COPIED, u64::from(is_new));
+                telemetry::count(telemetry::COPIED, u64::from(is_new));
             }
             drop(turn);
         });

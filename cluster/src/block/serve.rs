@@ -13,19 +13,19 @@ use ultrakv_actors::{
     CacheHandle, Domain, DomainTag, Encoding, LeasedBlock, PutError, RequestError, Stored,
 };
 use ultrakv_cache::{EffectiveDomain, PinOutcome, PutRefusal};
+use ultrakv_cluster_transport::peer::{Parcel, Refused};
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::{Kind, Limits, WireError};
 
+use super::environment::{BlockArenas, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::message::{
     Act, ActAsk, Code, CodesAnswer, Found, ReadAnswer, ReadAsk, Unreadable, WriteAsk, pack_found,
     pin_of, unpack_brought, unpack_places,
 };
-use super::meters;
 use super::options::BlockOptions;
-use super::world::{BlockArenas, DirectorySource, RecordSink};
+use super::telemetry;
 use super::write::committed;
-use crate::NodeId;
-use crate::peer::{Parcel, Refused};
-use crate::wire::{Kind, Limits, WireError};
 
 /// Peers whose requests are counted at one time; those that ask nothing are forgotten first.
 const PEERS_MAX: usize = 256;
@@ -107,7 +107,7 @@ impl BlockService {
     pub async fn serve(&self, peer: NodeId, ask: Parcel) -> Result<Parcel, Refused> {
         let inner = &self.inner;
         let Some(_turn) = inner.turn(peer) else {
-            meters::count(meters::REFUSED, 1);
+            telemetry::count(telemetry::REFUSED, 1);
             return Err(busy(
                 "this node works on as many block requests of yours as it may",
             ));

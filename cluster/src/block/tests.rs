@@ -1,10 +1,10 @@
 //! Blocks of three nodes, real but for the wires between them and the log: channels and a list stand in for those.
 
-mod ahead;
 mod encoded;
 mod holds;
 mod hostile;
 mod moves;
+mod prefetch;
 mod reads;
 mod reports;
 mod writes;
@@ -26,12 +26,14 @@ use ultrakv_cache::{
     ArenaId, BlockAddress, BlockHeader, BlockKind, BlockLayout as TensorLayout, Budget,
     DomainSecret, Dtype, KeyInputs, KeySpace, Pin,
 };
+use ultrakv_cluster_protocol::directory::{
+    Applied, Directory, Place, ReportOutcome, Section, Tier, decode,
+};
+use ultrakv_cluster_transport::peer::{Caller, Parcel, ParcelStream, PeerError};
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::Kind;
 
 use super::*;
-use crate::NodeId;
-use crate::directory::{Applied, Directory, Place, ReportOutcome, Section, Tier, decode};
-use crate::peer::{Caller, Parcel, ParcelStream, PeerError};
-use crate::wire::Kind;
 
 const LAYOUT: TensorLayout = TensorLayout {
     kind: BlockKind::Kv,
@@ -408,7 +410,7 @@ impl Rig {
                     let Ok(page) = page else { return false };
                     let place = |key, slot| Place {
                         slot,
-                        key: crate::directory::DirectoryKey::of(&key),
+                        key: ultrakv_cluster_protocol::directory::DirectoryKey::of(&key),
                     };
                     let places = page
                         .blocks
@@ -424,7 +426,7 @@ impl Rig {
         for slot in 0..ultrakv_cache::SLOT_COUNT {
             let first = Place {
                 slot,
-                key: crate::directory::DirectoryKey::default(),
+                key: ultrakv_cluster_protocol::directory::DirectoryKey::default(),
             };
             let (listings, _) = directory.list(first, usize::MAX);
             for listing in listings {

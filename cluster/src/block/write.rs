@@ -11,21 +11,21 @@ use tokio::sync::Semaphore;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{BlockPut, CacheHandle, Domain, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockAddress, BlockKey, PutRefusal};
+use ultrakv_cluster_protocol::directory::Place;
+use ultrakv_cluster_transport::peer::{Callers, Parcel, PeerError};
+use ultrakv_cluster_transport::trace;
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::{Kind, Limits};
 
+use super::environment::{BlockLayout, DirectorySource, RecordSink, Standing};
 use super::feed::BlockReports;
-use super::gates::PeerGates;
 use super::message::{Code, CodesAnswer, Packed, WriteAsk, pack_brought};
-use super::meters;
 use super::options::{Ack, BlockOptions};
+use super::peer_limits::PeerGates;
 use super::recent::Brought;
 use super::router::BlockParts;
 use super::serve::code_of;
-use super::world::{BlockLayout, DirectorySource, RecordSink, Standing};
-use crate::NodeId;
-use crate::directory::Place;
-use crate::peer::{Callers, Parcel, PeerError};
-use crate::trace;
-use crate::wire::{Kind, Limits};
+use super::telemetry;
 
 /// Bytes up to this are copied where the caller stands.
 const COPY_INLINE_BYTES_MAX: usize = 256 << 10;
@@ -119,7 +119,7 @@ impl Writer {
         }
         if sum.places == 0 && !is_here && sum.may_stay_here() {
             let written = self.write(self.me, *domain, put, ack, deadline).await;
-            meters::count(meters::STRAYED, u64::from(written.code == Code::Done));
+            telemetry::count(telemetry::STRAYED, u64::from(written.code == Code::Done));
             sum.add(&written);
         }
         if !writes.is_empty() {

@@ -16,39 +16,36 @@
 //! A replica is made when it is first needed. That is sound: what is in sync holds every answered write, a replica that was
 //! never made has acknowledged none, so there was none while it was in sync.
 
-mod desk;
-mod guest;
-mod held;
-mod meters;
+mod extension;
 mod note;
 mod pace;
-mod plan;
+mod replies;
+mod round_robin;
+mod slot_states;
 mod store;
 mod sweep;
-mod turns;
-mod words;
+mod telemetry;
+mod tenure;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use extension::{Guest, Told};
+use slot_states::Words;
+pub use slot_states::{Roll, SlotWord};
 use tokio::sync::{oneshot, watch};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     BootId, CacheHandle, DomainTag, GuestFactory, GuestPort, RequestError, ShardGuest,
 };
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
+use ultrakv_cluster_protocol::Epoch;
+use ultrakv_cluster_protocol::replica::{Answer, Haste, Proposal, Request, Timing};
+use ultrakv_cluster_transport::peer::{Callers, Parcel};
+use ultrakv_cluster_transport::trace;
+use ultrakv_wire::{Incarnation, NodeId};
 
-pub use plan::{Wanted, wanted};
-pub use words::{Roll, SlotWord};
-
-use super::message::Proposal;
-use super::replica::Timing;
-use super::request::{Answer, Request};
-use crate::peer::{Callers, Parcel};
 use crate::throttle::Throttle;
-use crate::{Epoch, Incarnation, NodeId, trace};
-use guest::{Guest, Told};
-use words::Words;
 
 /// How a node hosts slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,18 +71,6 @@ impl HostPlan {
             unserved_ms_max: 3_000,
         }
     }
-}
-
-/// How soon something is to be agreed on: what is agreed on together costs every node less.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Haste {
-    /// Nobody waits for it.
-    #[default]
-    Later,
-    /// Somebody waits for it, and can wait for what others ask at the same moment.
-    Soon,
-    /// At once.
-    Now,
 }
 
 /// Takes what slots ask of Raft. Called within a shard's turn: it must not wait. What it gives up is asked again.
@@ -151,7 +136,7 @@ impl EntryHost {
     /// A host for a node's shards. Nothing lives in them before [`EntryHost::admit`].
     #[must_use]
     pub fn new(plan: HostPlan, links: HostLinks) -> Self {
-        meters::describe();
+        telemetry::describe();
         let cache = &links.cache;
         let shards: Vec<usize> = (0..SLOT_COUNT)
             .map(|slot| cache.box_shard(EntryBox(slot)))
@@ -396,12 +381,14 @@ impl std::fmt::Debug for Factory {
 }
 
 /// Bytes of what is written as MessagePack with named fields.
-pub(super) fn packed(value: &impl serde::Serialize) -> Result<Bytes, crate::wire::WireError> {
+pub(super) fn packed(
+    value: &impl serde::Serialize,
+) -> Result<Bytes, ultrakv_wire::frame::WireError> {
     let bytes = rmp_serde::to_vec_named(value);
     bytes
         .map(Bytes::from)
-        .map_err(|error| crate::wire::WireError::Header {
-            kind: crate::wire::Kind::Entry,
+        .map_err(|error| ultrakv_wire::frame::WireError::Header {
+            kind: ultrakv_wire::frame::Kind::Entry,
             reason: error.to_string(),
         })
 }

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use net::{Line, Net};
+use register::{Cell, Register, Voice};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Domain, DomainTag, Node, NodePlan};
 use ultrakv_cache::{ArenaId, Budget, DomainSecret, entry_slot};
+use ultrakv_wire::NodeId;
 
 use super::*;
-use crate::NodeId;
-use net::{Line, Net};
-use register::{Cell, Register, Voice};
 
 const TIMING: Timing = Timing {
     resend_ms: 10,

@@ -7,7 +7,7 @@
 //! certainly not done, and every read, is asked again: at once at the owner that an answer named, when the slot's record
 //! changes, or after a short while.
 
-mod ask;
+mod request;
 mod wire;
 
 use std::sync::Arc;
@@ -16,19 +16,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::{Histogram, counter, histogram};
+pub use request::{EntryError, EntryFound, EntryOptions, EntryRefusal};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::telemetry::ROUTE;
 use ultrakv_actors::{Domain, RequestError, telemetry};
 use ultrakv_cache::entry_slot;
+use ultrakv_cluster_protocol::Epoch;
+use ultrakv_cluster_protocol::replica::{
+    Answer, Delay, Found, Key, OnlyIf, Op, Ownership, Refusal, Request, Version,
+};
+use ultrakv_cluster_transport::peer::{Parcel, PeerError, Refused};
+use ultrakv_wire::{Incarnation, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use ask::{EntryError, EntryFound, EntryOptions, EntryRefusal};
-
 use super::host::{EntryHost, Shared, SlotWord, Unasked};
-use super::request::{Answer, Delay, Found, OnlyIf, Op, Refusal, Request};
-use super::types::{Key, Ownership, Version};
-use crate::peer::{Parcel, PeerError, Refused};
-use crate::{Epoch, Incarnation, NodeId};
 
 /// Counter: questions about entries that were asked again. Labels: `cause`.
 const RETRIES: &str = "ultrakv_entry_retries_total";

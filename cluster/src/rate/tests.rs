@@ -4,8 +4,8 @@ use proptest::prelude::*;
 use ultrakv_cache::Now;
 use ultrakv_config::Rate;
 
+use super::local_bucket::{Known, Purses};
 use super::meter::Meter;
-use super::purse::{Known, Purses};
 use super::{ClientKey, portion};
 use crate::tests::members::Members;
 

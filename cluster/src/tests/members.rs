@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use ultrakv_actors::{Clock, Deadline, Node, NodePlan};
 use ultrakv_cache::Budget;
+use ultrakv_cluster_protocol::rebalance::StewardRules;
+use ultrakv_cluster_raft::RaftTiming;
+use ultrakv_cluster_transport::tls::{Authority, ClusterName, Credentials, Subject};
+use ultrakv_wire::NodeId;
 
-use crate::director::Origin;
-use crate::lane::tls::{Authority, ClusterName, Credentials, Subject};
-use crate::plan::MemberPlan;
-use crate::raft::RaftTiming;
-use crate::steward::StewardRules;
-use crate::{ClusterHandle, ClusterPlan, NodeId};
+use crate::handle::ClusterHandle;
+use crate::membership::Origin;
+use crate::start::plan::{ClusterPlan, MemberPlan};
 
 /// Clocks for tests that share two cores with others: nobody is called down for being slow.
 const PATIENT: RaftTiming = RaftTiming {
@@ -88,7 +89,7 @@ impl Members {
     }
 
     async fn begin(&self, number: usize, data: &str, origin: Origin) -> Member {
-        let reports = crate::block_reports(1);
+        let reports = crate::start::block_reports(1);
         let watcher = std::sync::Arc::clone(&reports);
         let node = Node::start(NodePlan {
             watcher: Some(watcher),
@@ -118,7 +119,9 @@ impl Members {
         let is_settled = |member: &Member| {
             let status = member.cluster.status();
             let is_whole = status.members.len() == count && status.slots_unsettled == 0;
-            let has_part = |node: &crate::NodeLayout| node.owned > 0 && node.owned == node.quota;
+            let has_part = |node: &crate::admin::operate::NodeLayout| {
+                node.owned > 0 && node.owned == node.quota
+            };
             is_whole
                 && member.cluster.jobs().iter().all(|job| job.state.is_over())
                 && member.cluster.layout().nodes.iter().all(has_part)

@@ -27,6 +27,9 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use crate::auth::Door;
 use crate::problem::Problem;
 
+/// The furthest next use that a hint may name: ten minutes.
+pub const NEXT_USE_MS_MAX: u32 = 600_000;
+
 /// Bodies that a door holds in memory at the same time, in units of the largest body.
 const BODIES_IN_MEMORY: u64 = 16;
 

@@ -19,9 +19,6 @@ pub use crate::binary::BinaryProtocol;
 use crate::blocks::HeldLeases;
 use crate::upload::Pools;
 
-/// The furthest next use that a hint may name: ten minutes.
-pub const NEXT_USE_MS_MAX: u32 = 600_000;
-
 /// The state behind the storage APIs; cheap to clone.
 #[derive(Clone)]
 pub struct KvState {

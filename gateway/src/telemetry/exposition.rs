@@ -83,11 +83,23 @@ impl Exposition {
         let bucket = format!("{name}_bucket");
         for (end, within) in buckets {
             let end = end.to_string();
-            self.sample(&bucket, &[("le", &end)], crate::figures::float(*within));
+            self.sample(
+                &bucket,
+                &[("le", &end)],
+                ultrakv_gateway_inference::stats::float(*within),
+            );
         }
-        self.sample(&bucket, &[("le", "+Inf")], crate::figures::float(count));
+        self.sample(
+            &bucket,
+            &[("le", "+Inf")],
+            ultrakv_gateway_inference::stats::float(count),
+        );
         self.sample(&format!("{name}_sum"), &[], sum);
-        self.sample(&format!("{name}_count"), &[], crate::figures::float(count));
+        self.sample(
+            &format!("{name}_count"),
+            &[],
+            ultrakv_gateway_inference::stats::float(count),
+        );
     }
 
     /// The finished text.

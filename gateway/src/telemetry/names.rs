@@ -2,9 +2,10 @@
 //!
 //! What the shards use and count, they record themselves; their names are not here.
 
+use ultrakv_gateway_inference::process::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, seconds};
+use ultrakv_gateway_inference::stats::{Figures, float};
+
 use super::exposition::{Exposition, Labels};
-use crate::figures::{Figures, float};
-use crate::process::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, seconds};
 
 /// One figure: its name, what it means, its value.
 type Row = (&'static str, &'static str, f64);

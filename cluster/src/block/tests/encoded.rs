@@ -159,7 +159,7 @@ async fn a_loss_is_what_was_stated_on_every_node_and_nobody_else_can_meet_it() {
 #[tokio::test]
 async fn what_is_fetched_ahead_comes_as_it_is_stored() {
     let rig = Rig::start(options()).await;
-    ahead::connect(&rig, A);
+    prefetch::connect(&rig, A);
     let chain = encoded_chain(&rig, B, EXACT, 5);
     put(&rig, B, EXACT, &chain).await;
     rig.until_listed(&chain, 1).await;
@@ -168,7 +168,7 @@ async fn what_is_fetched_ahead_comes_as_it_is_stored() {
     prefetch
         .arrived(&domain, chain.clone(), TOKENS, None)
         .unwrap();
-    ahead::report(&rig, A, |report| report.arrival.stored_blocks == 5).await;
+    prefetch::report(&rig, A, |report| report.arrival.stored_blocks == 5).await;
     rig.net.cut.lock().insert(node(B));
     let (stored, plain) = read(&rig, A, EXACT, &chain).await;
     for (address, (stored, plain)) in chain.iter().zip(stored.iter().zip(plain)) {

@@ -4,7 +4,7 @@ use futures::future::join_all;
 
 use super::*;
 use crate::block::fetch::{Fetcher, FetcherParts, Want};
-use crate::block::gates::PeerGates;
+use crate::block::peer_limits::PeerGates;
 
 /// What fetches for a node, with so many turns at each peer and places for a few questions that are overdue.
 fn fetcher(member: &Member, turns: usize) -> (Arc<Fetcher>, Arc<PeerGates>) {

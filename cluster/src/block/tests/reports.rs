@@ -4,10 +4,10 @@ use proptest::prelude::*;
 use ultrakv_actors::BootId;
 use ultrakv_actors::clock::Now;
 use ultrakv_cache::{BlockKey, Codec};
+use ultrakv_cluster_protocol::directory::{Form, Life};
 
 use super::*;
 use crate::block::feed::{Batch, PageAsk};
-use crate::directory::{Form, Life};
 
 const SHARDS: usize = 2;
 const KEYS: usize = 24;
@@ -24,7 +24,7 @@ fn key(number: usize) -> BlockKey {
 fn place(number: usize) -> Place {
     Place {
         slot: key(number).slot(),
-        key: crate::directory::DirectoryKey::of(&key(number)),
+        key: ultrakv_cluster_protocol::directory::DirectoryKey::of(&key(number)),
     }
 }
 

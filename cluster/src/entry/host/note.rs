@@ -11,11 +11,10 @@ use std::io::Cursor;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::SLOT_COUNT;
-
-use crate::entry::Message;
-use crate::peer::Parcel;
-use crate::wire::{Kind, Limits, WireError};
-use crate::{Incarnation, NodeId};
+use ultrakv_cluster_protocol::replica::Message;
+use ultrakv_cluster_transport::peer::Parcel;
+use ultrakv_wire::frame::{Kind, Limits, WireError};
+use ultrakv_wire::{Incarnation, NodeId};
 
 /// Notes of one frame at most.
 const NOTES_MAX: u32 = 16_384;
@@ -100,10 +99,10 @@ mod tests {
     use proptest::prelude::*;
     use ultrakv_actors::BootId;
     use ultrakv_cache::EntryClass;
+    use ultrakv_cluster_protocol::Epoch;
+    use ultrakv_cluster_protocol::replica::{CopyEntry, Key, Seq, Version};
 
     use super::*;
-    use crate::Epoch;
-    use crate::entry::{CopyEntry, Key, Seq, Version};
 
     const PEER: NodeId = NodeId::from_u128(7);
 

@@ -9,7 +9,7 @@
 
 use ultrakv_cache::Now;
 
-use crate::beat::BEAT_MS;
+use crate::entry::ticks::BEAT_MS;
 
 /// What is counted is counted for so long.
 const WINDOW_MS: u64 = 100;

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use ultrakv_actors::DomainTag;
 use ultrakv_cache::{Entry, EntryBox, EntryTable, Now};
-
-use crate::entry::{Change, CopyEntry, Full, Key, Page, Store, Stored, Version};
+use ultrakv_cluster_protocol::replica::{
+    Change, CopyEntry, Full, Key, Page, Store, Stored, Version,
+};
 
 /// Bytes of a domain in front of a name.
 const DOMAIN_BYTES: usize = 32;

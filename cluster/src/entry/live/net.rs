@@ -9,11 +9,11 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_cluster_transport::peer::{Caller, Parcel, ParcelStream, PeerError};
+use ultrakv_wire::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::{EntryHost, EntryRouter};
-use crate::NodeId;
-use crate::peer::{Caller, Parcel, ParcelStream, PeerError};
 
 /// What goes wrong.
 #[derive(Clone, Debug, Default)]

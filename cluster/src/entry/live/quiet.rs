@@ -2,8 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ultrakv_cluster_transport::trace;
+use ultrakv_cluster_transport::trace::Origin;
+
 use super::*;
-use crate::trace::{self, Origin};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_reads_writes_touches_and_deletes_what_another_owns() {

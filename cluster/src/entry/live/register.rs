@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
+use ultrakv_cluster_protocol::Epoch;
+use ultrakv_cluster_protocol::replica::{Haste, Ownership, Proposal, Wish};
+use ultrakv_wire::{Incarnation, NodeId};
 
-use super::super::{
-    EntryHost, Haste, Ownership, Proposal, Proposer, Roll, SlotWord, Tenured, Wish,
-};
-use crate::{Epoch, Incarnation, NodeId};
+use super::super::{EntryHost, Proposer, Roll, SlotWord, Tenured};
 
 /// A tenure that a test gives and takes.
 pub(super) struct Cell(AtomicBool);

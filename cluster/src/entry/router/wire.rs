@@ -6,11 +6,11 @@
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::{SLOT_COUNT, entry_slot};
+use ultrakv_cluster_protocol::replica::{Answer, Request};
+use ultrakv_cluster_transport::peer::Parcel;
+use ultrakv_wire::frame::{Kind, WireError};
 
 use crate::entry::host::packed;
-use crate::entry::{Answer, Request};
-use crate::peer::Parcel;
-use crate::wire::{Kind, WireError};
 
 /// Nobody waits longer for an answer, whatever he says: a minute.
 const WAIT_MS_MAX: u64 = 60_000;
@@ -70,10 +70,10 @@ mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
     use ultrakv_cache::EntryClass;
+    use ultrakv_cluster_protocol::Epoch;
+    use ultrakv_cluster_protocol::replica::{Found, Key, OnlyIf, Op, Refusal, Version};
 
     use super::*;
-    use crate::Epoch;
-    use crate::entry::{Found, Key, OnlyIf, Op, Refusal, Version};
 
     fn request(name: &[u8]) -> Request {
         Request {

@@ -16,9 +16,23 @@ use super::{documented, spanish};
 const WRITE: &str = "ULTRAKV_WRITE_CHAPTERS";
 const CHAPTER: &str = "docs/errors.md";
 /// The crates that make problems.
-const GATEWAY: [&str; 3] = ["gateway", "gateway/core", "gateway/kv"];
+const GATEWAY: [&str; 5] = [
+    "gateway",
+    "gateway/business",
+    "gateway/core",
+    "gateway/inference",
+    "gateway/kv",
+];
 /// Crates below them whose errors callers see.
-const BELOW: [&str; 4] = ["cluster", "actors", "cache", "wire"];
+const BELOW: [&str; 7] = [
+    "cluster",
+    "cluster/protocol",
+    "cluster/raft",
+    "cluster/transport",
+    "actors",
+    "cache",
+    "wire",
+];
 
 /// What is known of one code.
 #[derive(Debug, Default)]

@@ -5,13 +5,12 @@
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use ultrakv_gateway_core::extract::Json;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::{AnswerBy, NEXT_USE_MS_MAX};
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
 use super::{addresses, check_batch};
 use crate::KvState;
-use crate::NEXT_USE_MS_MAX;
 use crate::name::Scope;
 
 /// What is said of some blocks.

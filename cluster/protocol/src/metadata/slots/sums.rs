@@ -1,0 +1,74 @@
+//! What all slots come to, kept up with every change: a look at every slot takes milliseconds, and whoever leads, reports or
+//! probes wants these numbers many times a second while slots move.
+//!
+//! They follow from the records alone, so nobody writes them down. It must never know why a record changes.
+
+use std::collections::BTreeMap;
+
+use ultrakv_wire::NodeId;
+
+use super::{SlotCounts, SlotRecord};
+
+/// The sums over some records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Sums {
+    /// What each node has, and is to have; none that has nothing.
+    pub(super) nodes: BTreeMap<NodeId, SlotCounts>,
+    /// Slots that are not held as the plan says.
+    pub(super) unsettled: u32,
+    /// Slots that nobody is in sync of.
+    pub(super) ownerless: u32,
+}
+
+impl Sums {
+    /// The sums over these records.
+    pub(super) fn of<'a>(records: impl IntoIterator<Item = &'a SlotRecord>) -> Self {
+        let mut sums = Self::default();
+        for record in records {
+            sums.add(record);
+        }
+        sums
+    }
+
+    /// Counts a record in.
+    pub(super) fn add(&mut self, record: &SlotRecord) {
+        self.count(record, |count| *count += 1);
+    }
+
+    /// Takes a record out again, which must be as it was when it was counted in.
+    pub(super) fn remove(&mut self, record: &SlotRecord) {
+        self.count(record, |count| *count -= 1);
+        self.nodes
+            .retain(|_, counts| *counts != SlotCounts::default());
+    }
+
+    fn count(&mut self, record: &SlotRecord, step: impl Fn(&mut u32)) {
+        let (members, targets) = (&record.ownership.in_sync, &record.targets);
+        if members.is_empty() {
+            step(&mut self.ownerless);
+        }
+        if !record.is_settled() {
+            step(&mut self.unsettled);
+        }
+        for (place, member) in members.iter().enumerate() {
+            let counts = self.nodes.entry(member.node).or_default();
+            step(match place {
+                0 => &mut counts.owned,
+                _ => &mut counts.following,
+            });
+            if !targets.contains(&member.node) {
+                step(&mut counts.leaving);
+            }
+        }
+        for (place, node) in targets.iter().enumerate() {
+            let counts = self.nodes.entry(*node).or_default();
+            step(match place {
+                0 => &mut counts.target_owned,
+                _ => &mut counts.target_following,
+            });
+            if !members.iter().any(|member| member.node == *node) {
+                step(&mut counts.arriving);
+            }
+        }
+    }
+}

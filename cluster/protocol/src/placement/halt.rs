@@ -1,0 +1,56 @@
+//! A plan that stops: every slot stays where it is, unless copies of it would be missing there. It must never know who asked
+//! for that.
+
+use std::collections::BTreeSet;
+
+use ultrakv_wire::NodeId;
+
+use super::{PlanNode, Share, Targets};
+use crate::metadata::Slots;
+
+/// The targets under which only missing copies move: whoever holds a slot keeps it, its owner first, and who was to get it
+/// still does where there would be fewer copies than were planned.
+#[must_use]
+pub fn halted(nodes: &[PlanNode], slots: &Slots) -> Vec<Targets> {
+    let eligible = eligible(nodes);
+    let halt = |present: &Targets, holders: Vec<NodeId>| {
+        let holders = holders.into_iter().filter(|node| eligible.contains(node));
+        let mut next: Vec<NodeId> = holders.take(present.len()).collect();
+        let others = present.iter().filter(|node| eligible.contains(*node));
+        for other in others {
+            if next.len() < present.len() && !next.contains(other) {
+                next.push(*other);
+            }
+        }
+        // A slot that nobody holds, or may hold, waits for whom it was planned for.
+        match next.is_empty() || next == **present {
+            true => Targets::clone(present),
+            false => next.into(),
+        }
+    };
+    let records = slots.iter().map(|(_, record)| record);
+    records
+        .map(|record| {
+            let members = record.ownership.in_sync.iter();
+            halt(&record.targets, members.map(|member| member.node).collect())
+        })
+        .collect()
+}
+
+/// Whether a plan gives every slot as many copies as are wanted and there are nodes for, all of them at nodes that may hold
+/// them.
+#[must_use]
+pub fn is_whole(nodes: &[PlanNode], copies: usize, present: &[Targets]) -> bool {
+    let eligible = eligible(nodes);
+    let ready = nodes.iter().filter(|node| node.share == Share::Full);
+    let wanted = copies.min(ready.count());
+    let is_whole = |targets: &Targets| {
+        targets.len() >= wanted && targets.iter().all(|node| eligible.contains(node))
+    };
+    present.iter().all(is_whole)
+}
+
+fn eligible(nodes: &[PlanNode]) -> BTreeSet<NodeId> {
+    let nodes = nodes.iter().filter(|node| node.share != Share::Nothing);
+    nodes.map(|node| node.node).collect()
+}

@@ -1,0 +1,120 @@
+//! Tokens and quotas on a node alone, and on members that must all know.
+
+use ultrakv_actors::{Node, NodePlan};
+use ultrakv_cache::Budget;
+
+use super::*;
+use crate::start::plan::ClusterPlan;
+use crate::tests::members::{Member, Members, until};
+
+const DIGEST: TokenDigest = TokenDigest([7; 32]);
+
+fn grant(name: &str, expires_unix_ms: Option<u64>) -> TokenGrant {
+    TokenGrant {
+        name: name.to_owned(),
+        scopes: ["a:read".to_owned()].into(),
+        expires_unix_ms,
+    }
+}
+
+/// What a member says of the token once it is sure: one that a busy machine held up for seconds is not for a moment.
+async fn standing(member: &Member) -> TokenStanding {
+    let mut standing = TokenStanding::Unsure;
+    until("a member hears of a majority", || {
+        standing = member.cluster.token(&DIGEST);
+        standing != TokenStanding::Unsure
+    })
+    .await;
+    standing
+}
+
+#[tokio::test]
+async fn a_node_alone_keeps_tokens_and_quotas() {
+    let node = Node::start(NodePlan::host(Budget::of_bytes(1 << 20), 4096, 1));
+    let node = node.await.unwrap();
+    let plan = ClusterPlan {
+        node_name: "one".to_owned(),
+        version: "1.2.3".to_owned(),
+        services: [("a".to_owned(), None)].into(),
+        storages: [].into(),
+        quotas: [].into(),
+        member: None,
+        reports: None,
+    };
+    let one = ClusterHandle::start(plan, &node).await.unwrap();
+    let deadline = one.clock().deadline(Duration::from_secs(60));
+    assert_eq!(one.token(&DIGEST), TokenStanding::Unknown);
+
+    one.token_set(DIGEST, grant("ci", None), deadline)
+        .await
+        .unwrap();
+    let TokenStanding::Valid(token) = one.token(&DIGEST) else {
+        panic!("the token is not valid");
+    };
+    assert_eq!((token.name.as_str(), token.scopes.len()), ("ci", 1));
+    // Given again it is another one, whatever it was.
+    one.token_set(DIGEST, grant("old", Some(1)), deadline)
+        .await
+        .unwrap();
+    let expired =
+        |standing| matches!(standing, TokenStanding::Expired(token) if token.name == "old");
+    assert!(expired(one.token(&DIGEST)));
+    assert_eq!(one.tokens().len(), 1);
+    assert_eq!(one.token_remove(DIGEST, deadline).await, Ok(true));
+    assert_eq!(one.token_remove(DIGEST, deadline).await, Ok(false));
+    assert_eq!(one.token(&DIGEST), TokenStanding::Unknown);
+    let nameless = one.token_set(DIGEST, grant("", None), deadline).await;
+    assert_eq!(nameless.unwrap_err().code(), "metadata_field");
+
+    let quota = |bytes_max| QuotaRecord {
+        bytes_max: Some(bytes_max),
+        ..QuotaRecord::default()
+    };
+    for bytes_max in [1, 2] {
+        one.quota_set("a", Some(quota(bytes_max)), deadline)
+            .await
+            .unwrap();
+        assert_eq!(one.quota("a").bytes_max, Some(bytes_max));
+    }
+    let unknown = one.quota_set("nobody", Some(quota(1)), deadline).await;
+    assert_eq!(unknown.unwrap_err().code(), "unknown_service");
+    assert_eq!(one.quotas().len(), 1);
+    one.quota_set("a", None, deadline).await.unwrap();
+    assert_eq!(one.quota("a"), QuotaRecord::default());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_member_knows_a_token_when_it_is_made_and_none_when_it_is_revoked() {
+    let cluster = Members::start(2).await;
+    let [one, other] = &cluster.members[..] else {
+        panic!("two members");
+    };
+    for round in 0..5 {
+        let name = format!("round {round}");
+        one.cluster
+            .token_set(DIGEST, grant(&name, None), cluster.deadline())
+            .await
+            .unwrap();
+        for member in [one, other] {
+            let standing = standing(member).await;
+            assert!(
+                matches!(&standing, TokenStanding::Valid(token) if token.name == name),
+                "{standing:?}"
+            );
+        }
+        let removed = other.cluster.token_remove(DIGEST, cluster.deadline());
+        assert_eq!(removed.await, Ok(true));
+        for member in [one, other] {
+            assert_eq!(standing(member).await, TokenStanding::Unknown);
+        }
+    }
+
+    // Without its founder the other hears of no majority: it soon trusts no token, nor says that there is none.
+    let stopped = cluster.deadline();
+    one.cluster.shut_down(stopped).await;
+    until("the metadata lease ends", || {
+        !other.cluster.metadata_fresh()
+    })
+    .await;
+    assert_eq!(other.cluster.token(&DIGEST), TokenStanding::Unsure);
+}

@@ -1,0 +1,141 @@
+//! Why an operation on the cluster was not carried out, and what can be done about it.
+
+use ultrakv_actors::RequestError;
+use ultrakv_cluster_protocol::metadata::{JobId, JobState, MemberState, Refusal};
+use ultrakv_cluster_raft::ControlError;
+use ultrakv_wire::NodeId;
+
+/// Why an operation on the cluster was not carried out.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OperateError {
+    /// The node was started without certificates.
+    #[error("this node is a cluster of one: it was started without certificates")]
+    NoCluster,
+    /// Draining or leaving of the only member that could keep the slots.
+    #[error("{0} is the last member: nobody else could take its slots")]
+    LastMember(NodeId),
+    /// No such member.
+    #[error("there is no member {0}")]
+    UnknownNode(NodeId),
+    /// No such job.
+    #[error("there is no job {0}")]
+    UnknownJob(JobId),
+    /// Another job is about the same member, or about all as this one would be.
+    #[error("job {0} is under way about the same")]
+    JobRunning(JobId),
+    /// The job can no longer be changed.
+    #[error("job {id} is over: it is {}", .state.name())]
+    JobOver {
+        /// The job.
+        id: JobId,
+        /// How it ended.
+        state: JobState,
+    },
+    /// A member is in a state that this is not for.
+    #[error("{node} is {state}; this is for members that are {needed}")]
+    WrongState {
+        /// The member.
+        node: NodeId,
+        /// How it is.
+        state: MemberState,
+        /// How it would have to be.
+        needed: &'static str,
+    },
+    /// The node is a member already.
+    #[error("this node is a member of the cluster {cluster} already")]
+    Member {
+        /// The cluster's name.
+        cluster: String,
+    },
+    /// What was given as a seed is no address.
+    #[error("{seed:?} is not the host and port of a member")]
+    BadSeed {
+        /// What was given.
+        seed: String,
+    },
+    /// None of the seeds answered.
+    #[error("no seed answered: {reason}")]
+    NoSeed {
+        /// What each said, or why it did not.
+        reason: String,
+    },
+    /// Fewer than a majority of the voters answer: nothing about the cluster can be changed.
+    #[error("no majority of the voters answers")]
+    NoQuorum,
+    /// The cluster's metadata refused it.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// No answer came; it may have been carried out.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+impl OperateError {
+    /// A stable name for machines.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::NoCluster => "no_cluster",
+            Self::LastMember(_) => "last_member",
+            Self::UnknownNode(_) => "unknown_member",
+            Self::UnknownJob(_) => "unknown_job",
+            Self::JobRunning(_) => "job_running",
+            Self::JobOver { .. } => "job_over",
+            Self::WrongState { .. } => "member_state",
+            Self::Member { .. } => "member_already",
+            Self::BadSeed { .. } => "seed_invalid",
+            Self::NoSeed { .. } => "no_seed",
+            Self::NoQuorum => "no_quorum",
+            Self::Refused(refusal) => refusal.code(),
+            Self::Request(error) => error.code(),
+        }
+    }
+
+    /// What the operator can do about it.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::NoCluster => {
+                "start it with cluster.certs and node.data (`ultrakv start --certs DIR --data DIR`) to make it a member"
+            }
+            Self::LastMember(_) => {
+                "let another node join first, or stop this one: its data goes with it"
+            }
+            Self::UnknownNode(_) => "`ultrakv cluster layout` lists the members",
+            Self::UnknownJob(_) => "`ultrakv cluster jobs` lists the jobs that are remembered",
+            Self::JobRunning(_) => "wait for it, or cancel it first",
+            Self::JobOver { .. } => "begin a new one",
+            Self::WrongState { .. } => {
+                "look at `ultrakv cluster layout`: only a drained member leaves, only one that is down is forgotten"
+            }
+            Self::Member { .. } => {
+                "let it leave that cluster first, or start it on an empty node.data"
+            }
+            Self::BadSeed { .. } => {
+                "give what a member advertises, such as `node-1:7802`: its cluster.bind, not its HTTP door"
+            }
+            Self::NoSeed { .. } => {
+                "is a member running there, with certificates of the same authority, and UDP let through?"
+            }
+            Self::NoQuorum => {
+                "bring members back until more than half of the voters answer; `ultrakv cluster status` shows them"
+            }
+            Self::Refused(refusal) => refusal.hint(),
+            Self::Request(RequestError::Deadline) => {
+                "it may have been carried out: look at `ultrakv cluster jobs` before you ask again"
+            }
+            Self::Request(error) => error.hint(),
+        }
+    }
+}
+
+impl From<ControlError> for OperateError {
+    fn from(error: ControlError) -> Self {
+        match error {
+            ControlError::NotLeader { .. } | ControlError::Unavailable => Self::NoQuorum,
+            ControlError::Busy | ControlError::TooLarge => RequestError::Busy.into(),
+            ControlError::Deadline | ControlError::Unknown => RequestError::Deadline.into(),
+            ControlError::Fatal { .. } => RequestError::Stopped.into(),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! How many requests of this node may be at one peer: fewer than that peer takes from one node, so that a burst waits here,
+//! in its order, and is not refused there. It must never know what is asked.
+//!
+//! Whoever asks has a turn for as long as the peer has the question. One whose answer nobody needs any more may give it to another,
+//! for one of the few places that such questions have; without one it is to be withdrawn. A lane may
+//! leave a withdrawn question at the peer for a moment.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use ultrakv_wire::NodeId;
+
+/// What one peer may be asked at a time.
+#[derive(Clone, Debug)]
+struct Gate {
+    turns: Arc<Semaphore>,
+    /// Places of questions whose answer nobody needs any more.
+    overdue: Arc<Semaphore>,
+}
+
+/// A gate a peer; as many as there are peers that were ever asked, which are members of the cluster.
+#[derive(Debug)]
+pub(super) struct PeerGates {
+    turns: usize,
+    overdue: usize,
+    gates: Mutex<BTreeMap<NodeId, Gate>>,
+}
+
+impl PeerGates {
+    /// So many turns at each peer, and so many places for questions that are overdue.
+    pub(super) fn new(turns: usize, overdue: usize) -> Self {
+        Self {
+            turns: turns.clamp(1, Semaphore::MAX_PERMITS),
+            overdue: overdue.min(Semaphore::MAX_PERMITS),
+            gates: Mutex::default(),
+        }
+    }
+
+    fn gate(&self, peer: NodeId) -> Gate {
+        let mut gates = self.gates.lock();
+        let gate = gates.entry(peer).or_insert_with(|| Gate {
+            turns: Arc::new(Semaphore::new(self.turns)),
+            overdue: Arc::new(Semaphore::new(self.overdue)),
+        });
+        gate.clone()
+    }
+
+    /// Waits for a turn at a peer; whoever waits bounds the time. None never happens: gates are not closed.
+    pub(super) async fn enter(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
+        self.gate(peer).turns.acquire_owned().await.ok()
+    }
+
+    /// A place for a question that gives its turn away while the peer still has it; none when all are taken.
+    pub(super) fn stay(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
+        self.gate(peer).overdue.try_acquire_owned().ok()
+    }
+}

@@ -1,0 +1,174 @@
+//! What the parts of a node that keep blocks and entries see of the cluster: who is to hold a slot, how nodes stand, whose
+//! an arena is.
+//!
+//! Responsible for one reading of the metadata for all of them. It must never change anything.
+
+use std::fmt;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use tokio::sync::watch;
+use ultrakv_actors::DomainTag;
+use ultrakv_cache::ArenaId;
+use ultrakv_cluster_protocol::metadata::{MemberState, View};
+use ultrakv_cluster_raft::Consensus;
+use ultrakv_wire::NodeId;
+
+use crate::block::{BlockArenas, BlockLayout, Standing};
+use crate::domains::Domains;
+use crate::network::dispatch::Lanes;
+
+/// A peer that was not heard for this long is asked last. Connections that live are heard every second.
+const SILENCE_MS_MAX: u64 = 1_500;
+
+/// The nodes that a slot's blocks are for. Who is away keeps its place, other than for entries.
+fn targets(view: &View, slot: u16) -> Vec<NodeId> {
+    let record = view.slots().get(slot);
+    record.map_or_else(Vec::new, |record| record.targets.to_vec())
+}
+
+/// What is around a node; clones see the same.
+#[derive(Clone)]
+pub(crate) struct Surroundings {
+    pub(crate) consensus: Consensus,
+    pub(crate) domains: Arc<ArcSwap<Domains>>,
+    pub(crate) lanes: Option<Arc<Lanes>>,
+    pub(crate) revision: watch::Sender<u64>,
+    /// Up to where this node's replicas have heard the log.
+    pub(crate) told: watch::Sender<u64>,
+}
+
+impl fmt::Debug for Surroundings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Surroundings")
+    }
+}
+
+impl Surroundings {
+    /// Whether a peer seems not to be reached: it was spoken with, and is silent.
+    fn is_silent(&self, node: NodeId) -> bool {
+        let lanes = self.lanes.as_ref();
+        lanes.is_some_and(|lanes| lanes.quic.is_silent(node, SILENCE_MS_MAX))
+    }
+}
+
+impl BlockLayout for Surroundings {
+    fn targets(&self, slot: u16) -> Vec<NodeId> {
+        targets(&self.consensus.view(), slot)
+    }
+
+    fn standing(&self, node: NodeId) -> Standing {
+        let view = self.consensus.view();
+        let state = view.members().get(node).map(|record| record.state);
+        match state {
+            Some(MemberState::Up | MemberState::Joining) if node == self.consensus.node() => {
+                Standing::Up
+            }
+            Some(MemberState::Up) if self.is_silent(node) => Standing::Doubted,
+            Some(MemberState::Up) => Standing::Up,
+            Some(MemberState::Joining) => Standing::Starting,
+            Some(MemberState::Draining) => Standing::Draining,
+            Some(MemberState::Down | MemberState::Left) | None => Standing::Down,
+        }
+    }
+
+    fn changes(&self) -> watch::Receiver<u64> {
+        self.revision.subscribe()
+    }
+}
+
+impl BlockArenas for Surroundings {
+    fn arena(&self, tag: DomainTag) -> Option<ArenaId> {
+        self.domains.load().arena(tag)
+    }
+
+    fn tag(&self, arena: ArenaId) -> Option<DomainTag> {
+        self.domains.load().tag(arena)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ultrakv_actors::BootId;
+    use ultrakv_cluster_protocol::metadata::{
+        Addresses, ClusterId, Command, Found, MemberCapacity, MemberJoin, SlotsStage, State,
+        VersionRange,
+    };
+    use ultrakv_wire::Incarnation;
+
+    use super::*;
+
+    const SLOT: u16 = 3;
+
+    fn life(number: u128) -> Incarnation {
+        Incarnation {
+            node: NodeId::from_u128(number),
+            boot: BootId::from_u128(number),
+        }
+    }
+
+    fn join(number: u128) -> Command {
+        let Incarnation { node, boot } = life(number);
+        Command::MemberJoin(MemberJoin {
+            node,
+            disk: 1,
+            boot,
+            name: "node".to_owned(),
+            binary: "1.0.0".to_owned(),
+            versions: VersionRange { min: 1, max: 1 },
+            addresses: Addresses::default(),
+            capacity: MemberCapacity {
+                shards: 1,
+                bytes_max: 1,
+                tokens_max: None,
+            },
+            zone: String::new(),
+            at_unix_ms: 1,
+        })
+    }
+
+    #[test]
+    fn a_target_that_is_away_keeps_its_place_for_blocks_and_not_for_entries() {
+        let mut state = State::new();
+        let mut index = 0;
+        let mut apply = |command: Command| {
+            index += 1;
+            let outcome = state.apply(index, &command);
+            assert!(outcome.is_applied(), "{command:?}: {outcome:?}");
+            state.view()
+        };
+        apply(Command::Found(Found {
+            cluster: ClusterId(1),
+            version: 1,
+            directory_bytes_max: 0,
+            at_unix_ms: 1,
+        }));
+        for number in [1, 2] {
+            apply(join(number));
+            apply(Command::MemberState {
+                life: life(number),
+                from: MemberState::Joining,
+                to: MemberState::Up,
+            });
+        }
+        let plan: Arc<[NodeId]> = [2, 1].map(|number| life(number).node).into();
+        let view = apply(Command::SlotsStage(SlotsStage::new(
+            0,
+            SLOT,
+            &[Arc::clone(&plan)],
+        )));
+        let ready = |view: &View| {
+            let record = view.slots().get(SLOT).unwrap();
+            record.target(view.members()).ready.to_vec()
+        };
+        assert_eq!(targets(&view, SLOT), plan.to_vec());
+        assert_eq!(ready(&view), plan.to_vec());
+        let view = apply(Command::NodeDown {
+            life: life(2),
+            changed_index: view.members().get(plan[0]).unwrap().changed_index,
+        });
+        assert_eq!(targets(&view, SLOT), plan.to_vec());
+        assert_eq!(ready(&view), vec![plan[1]]);
+        assert!(targets(&view, SLOT + 1).is_empty(), "it is in no plan");
+    }
+}

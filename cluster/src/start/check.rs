@@ -1,0 +1,60 @@
+//! What can be refused before anything runs: certificates, ports and the data folder of a member.
+//!
+//! Whoever starts a node reads a model first, which may take minutes; what is wrong here is told before. It must never keep
+//! anything: the start itself looks again.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::path::Path;
+
+use rustix::fs::{Access, FlockOperation};
+use ultrakv_actors::clock::Clock;
+use ultrakv_cluster_transport::LaneError;
+use ultrakv_cluster_transport::tls::{Credentials, Identity};
+
+use crate::start::plan::{ClusterPlan, MemberPlan};
+use crate::start::{ClusterStartError, log_folder};
+
+impl ClusterPlan {
+    /// Whether a member could start with this plan, as far as that can be told at once.
+    ///
+    /// # Errors
+    /// What the start would say later.
+    pub fn check(&self, clock: &Clock) -> Result<(), ClusterStartError> {
+        let Some(member) = &self.member else {
+            return Ok(());
+        };
+        let credentials = Credentials::load(&member.certs, clock.unix())?;
+        Identity::new(&credentials)?;
+        ports(member)?;
+        folder(&member.data).map_err(|source| ClusterStartError::Data {
+            path: member.data.clone(),
+            source,
+        })
+    }
+}
+
+fn ports(member: &MemberPlan) -> Result<(), LaneError> {
+    let free = |address: SocketAddr, bound: io::Result<()>| {
+        bound.map_err(|source| LaneError::Bind { address, source })
+    };
+    free(member.bind, UdpSocket::bind(member.bind).map(drop))?;
+    let bulk = TcpListener::bind(member.bulk_bind);
+    free(member.bulk_bind, bulk.map(drop))
+}
+
+/// Whether this process may write there, and no other one does.
+fn folder(data: &Path) -> io::Result<()> {
+    fs::create_dir_all(data)?;
+    rustix::fs::access(data, Access::WRITE_OK | Access::EXEC_OK)?;
+    // The library that keeps the log locks this file while a node runs.
+    match File::open(log_folder(data).join("db")) {
+        Ok(file) => Ok(rustix::fs::flock(
+            &file,
+            FlockOperation::NonBlockingLockExclusive,
+        )?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}

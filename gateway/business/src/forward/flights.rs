@@ -1,0 +1,98 @@
+//! Equal calls at the same time: one goes out, the others wait for what it brings.
+//!
+//! Whoever calls holds the [`Lead`]. When it is dropped without a word, because its client went away, the followers learn that and
+//! one of them calls. Bounded by the requests that a door takes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use ultrakv_cache::EffectiveDomain;
+use ultrakv_gateway_core::outbound::OutboundError;
+
+use super::stored::Kept;
+
+/// Who asks, and what.
+type Key = (EffectiveDomain, [u8; 32]);
+
+/// What a call brought.
+#[derive(Debug, Clone)]
+pub(super) enum Landed {
+    /// An answer for everybody, and how old it is.
+    Kept(Arc<Kept>, Duration),
+    /// An answer for the caller alone: each has to call for itself.
+    Own,
+    /// Nothing.
+    Failed(OutboundError),
+}
+
+type Told = watch::Sender<Option<Landed>>;
+
+/// The calls in the air. Cheap to clone; clones share.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Flights {
+    table: Arc<Mutex<BTreeMap<Key, watch::Receiver<Option<Landed>>>>>,
+}
+
+/// What joining gave.
+#[derive(Debug)]
+pub(super) enum Joined {
+    /// The call is yours to make.
+    Lead(Lead),
+    /// Somebody makes it.
+    Follow(Follower),
+}
+
+/// The right, and the duty, to call.
+#[derive(Debug)]
+pub(super) struct Lead {
+    flights: Flights,
+    key: Key,
+    told: Told,
+}
+
+/// Somebody who waits for another's call.
+#[derive(Debug)]
+pub(super) struct Follower(watch::Receiver<Option<Landed>>);
+
+impl Flights {
+    pub(super) fn join(&self, key: Key) -> Joined {
+        let mut table = self.table.lock();
+        if let Some(flight) = table.get(&key) {
+            return Joined::Follow(Follower(flight.clone()));
+        }
+        let (told, landed) = watch::channel(None);
+        table.insert(key, landed);
+        Joined::Lead(Lead {
+            flights: self.clone(),
+            key,
+            told,
+        })
+    }
+}
+
+impl Lead {
+    /// Tells everybody who waits. Whoever asks from now on starts a new call.
+    pub(super) fn land(&self, landed: Landed) {
+        self.flights.table.lock().remove(&self.key);
+        self.told.send_replace(Some(landed));
+    }
+}
+
+impl Drop for Lead {
+    fn drop(&mut self) {
+        if self.told.borrow().is_none() {
+            self.flights.table.lock().remove(&self.key);
+        }
+    }
+}
+
+impl Follower {
+    /// What the call brought; `None` when its caller went away before.
+    pub(super) async fn landed(mut self) -> Option<Landed> {
+        let landed = self.0.wait_for(Option::is_some).await.ok()?;
+        landed.clone()
+    }
+}

@@ -1,0 +1,260 @@
+//! A real service behind the cache, on a node of one: what it is asked, and what callers get while it is away.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use ultrakv_actors::clock::Clock;
+use ultrakv_actors::{Entropy, Node, NodePlan};
+use ultrakv_cluster::ClusterPlan;
+use ultrakv_config::{Devices, OutboundSettings, ServiceSettings, Settings, TargetSettings};
+use ultrakv_gateway_core::outbound::Outbound;
+
+use super::*;
+
+/// Longer than the busiest machine takes.
+const WITHIN: Duration = Duration::from_secs(300);
+
+/// Answers how often it was asked, under the rules that the path names.
+#[derive(Clone, Default)]
+struct Service {
+    asked: Arc<AtomicUsize>,
+    away: Arc<AtomicBool>,
+}
+
+async fn serve(State(service): State<Service>, request: Request) -> Response {
+    let number = service.asked.fetch_add(1, Ordering::SeqCst) + 1;
+    if request.uri().path() == "/stuck" && number == 1 {
+        std::future::pending::<()>().await;
+    }
+    if service.away.load(Ordering::SeqCst) {
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    }
+    let control = match request.uri().path() {
+        "/kept" => "max-age=3600",
+        "/swift" => "max-age=0, stale-while-revalidate=3600",
+        "/sturdy" => "max-age=0, stale-if-error=3600",
+        _ => "private",
+    };
+    let headers = [
+        ("cache-control", control),
+        ("connection", "x-own"),
+        ("x-own", "1"),
+    ];
+    (headers, number.to_string()).into_response()
+}
+
+struct Rig {
+    _node: Node,
+    cluster: ClusterHandle,
+    forwarder: Forwarder,
+    target: Target,
+    service: Service,
+}
+
+async fn rig() -> Rig {
+    let mut settings = Settings::default();
+    settings.cache.bytes_max = 16 << 20;
+    settings.cache.devices = Devices::Count(1);
+    let other = ServiceSettings::default();
+    settings.services.insert("other".to_owned(), other);
+    let node = Node::start(NodePlan::from_settings(&settings.cache).unwrap());
+    let node = node.await.expect("a node");
+    let plan = ClusterPlan::from_settings(&settings, "0.0.0-test");
+    let cluster = ClusterHandle::start(plan, &node).await.expect("a cluster");
+
+    let service = Service::default();
+    // A look-up that is given up is a miss, and here every call counts.
+    let forwarder = Forwarder {
+        keep_within: WITHIN,
+        ..Forwarder::new(cluster.clone())
+    };
+    Rig {
+        forwarder,
+        target: target(&service).await,
+        _node: node,
+        cluster,
+        service,
+    }
+}
+
+/// A server, always as the target of the same name.
+async fn target(service: &Service) -> Target {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let router = Router::new().fallback(serve).with_state(service.clone());
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    let mut outbound = OutboundSettings::default();
+    let target = TargetSettings {
+        url: Some(url.parse().unwrap()),
+        retries: 0,
+        timeout: WITHIN,
+        ..TargetSettings::default()
+    };
+    outbound.targets.insert("service".to_owned(), target);
+    // Its clock stands still, so that a circuit which has opened stays open.
+    let outbound = Outbound::new(&outbound, &Clock::manual(), &Entropy::seeded(1)).unwrap();
+    outbound.target("service").unwrap().clone()
+}
+
+impl Rig {
+    fn get(&self, path: &str) -> Fetch {
+        Fetch {
+            domain: self.cluster.domain("default", None).unwrap(),
+            target: self.target.clone(),
+            method: Method::GET,
+            path: path.to_owned(),
+            headers: HeaderMap::new(),
+            body: Bytes::new(),
+            defaults: Defaults::default(),
+            cache: CacheControl::Normal,
+            deadline: self.cluster.clock().deadline(WITHIN),
+        }
+    }
+
+    /// The body, and what the cache says that it did.
+    async fn told(&self, fetch: Fetch) -> (String, String) {
+        let response = self.forwarder.forward(fetch).await.expect("an answer");
+        assert_eq!(response.status(), StatusCode::OK);
+        assert_eq!(response.headers().get("x-own"), None);
+        let how = response.headers()["cache-status"]
+            .to_str()
+            .unwrap()
+            .to_owned();
+        let body = axum::body::to_bytes(response.into_body(), 1 << 20).await;
+        (String::from_utf8(body.unwrap().to_vec()).unwrap(), how)
+    }
+
+    async fn body(&self, path: &str) -> String {
+        self.told(self.get(path)).await.0
+    }
+
+    fn asked(&self) -> usize {
+        self.service.asked.load(Ordering::SeqCst)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_is_asked_once_for_what_it_lets_be_kept() {
+    let rig = rig().await;
+    assert_eq!(rig.body("/kept").await, "1");
+    let (again, how) = rig.told(rig.get("/kept")).await;
+    assert_eq!((again.as_str(), how.as_str()), ("1", "ultrakv; hit"));
+    assert_eq!(rig.body("/kept?page=2").await, "2");
+
+    let mut spanish = rig.get("/kept");
+    let language = (header::ACCEPT_LANGUAGE, "es".parse().unwrap());
+    spanish.headers = HeaderMap::from_iter([language]);
+    assert_eq!(rig.told(spanish).await.0, "3");
+    let mut fresh = rig.get("/kept");
+    fresh.cache = CacheControl::NoCache;
+    assert_eq!(rig.told(fresh).await.0, "4");
+    assert_eq!(
+        rig.body("/kept").await,
+        "4",
+        "and the others get the new one"
+    );
+    for number in ["5", "6"] {
+        assert_eq!(rig.body("/own").await, number);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn services_never_read_what_another_was_told() {
+    let rig = rig().await;
+    assert_eq!(rig.body("/kept").await, "1");
+    let mut other = rig.get("/kept");
+    other.domain = rig.cluster.domain("other", None).unwrap();
+    assert_eq!(rig.told(other).await.0, "2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_server_of_the_same_name_is_asked_itself() {
+    let rig = rig().await;
+    assert_eq!(rig.body("/kept").await, "1");
+    let another = Service::default();
+    another.asked.store(6, Ordering::SeqCst);
+    let mut moved = rig.get("/kept");
+    moved.target = target(&another).await;
+    assert_eq!(moved.target.name(), rig.target.name());
+    assert_eq!(rig.told(moved).await.0, "7");
+    assert_eq!(
+        rig.body("/kept").await,
+        "1",
+        "nor does it answer for the first"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_requests_at_the_same_time_are_one_call() {
+    let rig = rig().await;
+    let asked = (0..20).map(|_| rig.body("/kept"));
+    let bodies = futures::future::join_all(asked).await;
+    assert_eq!(bodies, ["1"; 20]);
+    assert_eq!(rig.asked(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_caller_without_time_fails_nobody_who_waits_with_him() {
+    let rig = rig().await;
+    let mut hasty = rig.get("/stuck");
+    // Enough for the service to be asked, however busy the machine is: the other one waits for that.
+    hasty.deadline = rig.cluster.clock().deadline(Duration::from_secs(5));
+    let patient = async {
+        while rig.asked() == 0 {
+            tokio::task::yield_now().await;
+        }
+        rig.body("/stuck").await
+    };
+    let (hasty, patient) = tokio::join!(rig.forwarder.forward(hasty), patient);
+    assert_eq!(hasty.expect_err("no time").code(), "target_silent");
+    assert_eq!(patient, "2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stale_answer_is_given_while_a_new_one_is_fetched() {
+    let rig = rig().await;
+    assert_eq!(rig.body("/swift").await, "1");
+    let (stale, how) = rig.told(rig.get("/swift")).await;
+    assert_eq!(stale, "1");
+    assert!(how.ends_with("stale-while-revalidate"), "{how}");
+    let renewed = async { while rig.body("/swift").await == "1" {} };
+    tokio::time::timeout(WITHIN, renewed)
+        .await
+        .expect("renewed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stale_answer_is_given_while_the_service_is_away_and_its_circuit_open() {
+    let rig = rig().await;
+    assert_eq!(rig.body("/sturdy").await, "1");
+    assert_eq!(rig.body("/sturdy").await, "2");
+    rig.service.away.store(true, Ordering::SeqCst);
+    while rig.target.is_available() {
+        assert_eq!(rig.body("/sturdy").await, "2");
+    }
+    let asked = rig.asked();
+    let (stale, how) = rig.told(rig.get("/sturdy")).await;
+    assert_eq!(stale, "2");
+    assert!(how.ends_with("stale-if-error"), "{how}");
+    assert_eq!(rig.asked(), asked, "the circuit is open");
+    let refused = rig.forwarder.forward(rig.get("/other")).await;
+    assert_eq!(
+        refused.expect_err("nothing is kept").code(),
+        "target_left_alone"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_drops_what_was_kept() {
+    let rig = rig().await;
+    assert_eq!(rig.body("/kept").await, "1");
+    let mut change = rig.get("/kept");
+    change.method = Method::PUT;
+    let json = (header::CONTENT_TYPE, "application/json".parse().unwrap());
+    change.headers = HeaderMap::from_iter([json]);
+    assert_eq!(rig.told(change).await.0, "2");
+    assert_eq!(rig.body("/kept").await, "3");
+}

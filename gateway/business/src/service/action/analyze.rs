@@ -1,0 +1,264 @@
+//! `analyze`, `similarity`, `quality`: what a text is made of, how much two resemble each other, how well one reads.
+//!
+//! The arithmetic is the room `services`'; here are its threads, and the cache before it: an equal question is answered from the
+//! cluster's entries by every node. What the cache does not say in time is computed.
+
+use std::sync::LazyLock;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use ultrakv_cache::EntryClass;
+use ultrakv_cluster::OnlyIf;
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gateway_inference::process::{CacheControl, seconds};
+use ultrakv_services::analysis::{
+    self, AnalysisError, Language, Options, Suggestion, THRESHOLD_DEFAULT, Text, Tongue,
+};
+use uuid::Uuid;
+
+use super::{Action, Call, Reply, Terms};
+use crate::service::store::{Keeping, Shelf};
+
+/// Changes when an analysis of the same text would say something else.
+const FORM: u32 = 1;
+
+/// Where words lie in tables: nobody can choose words that meet. It changes no result.
+static TABLE_SEED: LazyLock<u64> = LazyLock::new(|| Uuid::new_v4().as_u64_pair().0);
+
+/// What is told of a text's repetition.
+const REDUNDANCY: [&str; 15] = [
+    "content_hash",
+    "word_count",
+    "character_count",
+    "sentence_count",
+    "paragraph_count",
+    "unique_words",
+    "redundancy_score",
+    "is_redundant",
+    "threshold",
+    "shingle_words",
+    "repeated",
+    "common_words",
+    "language",
+    "analysis_time",
+    "cache_hit",
+];
+
+/// The action.
+pub(super) struct Analyze(pub(super) Measure);
+
+/// What is measured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Measure {
+    Redundancy,
+    Similarity,
+    /// One text with several.
+    Comparison,
+    Quality,
+}
+
+/// What `with` says.
+#[derive(Debug, Deserialize)]
+struct Parameters {
+    text: String,
+    other: Option<String>,
+    #[serde(default)]
+    others: Vec<String>,
+    threshold: Option<f64>,
+    language: Option<Language>,
+}
+
+impl Action for Analyze {
+    fn terms(&self) -> Terms {
+        match self.0 {
+            Measure::Redundancy => Terms {
+                needs: &["text"],
+                takes: &["threshold", "language"],
+                tells: &REDUNDANCY,
+            },
+            Measure::Similarity => Terms {
+                needs: &["text", "other"],
+                takes: &["threshold", "language"],
+                tells: &[
+                    "similarity_score",
+                    "standard_error",
+                    "exact",
+                    "is_similar",
+                    "threshold",
+                    "shingle_words",
+                    "word_similarity",
+                    "common_words",
+                    "analysis_time",
+                    "cache_hit",
+                ],
+            },
+            Measure::Comparison => Terms {
+                needs: &["text", "others"],
+                takes: &["threshold", "language"],
+                tells: &[
+                    "similarity_score",
+                    "is_similar",
+                    "matches",
+                    "analysis_time",
+                    "cache_hit",
+                ],
+            },
+            Measure::Quality => Terms {
+                needs: &["text"],
+                takes: &["language"],
+                tells: &[
+                    "readability_score",
+                    "readability",
+                    "complexity_score",
+                    "lix",
+                    "quality_score",
+                    "quality_rating",
+                    "suggestions",
+                    "suggestion_codes",
+                    "redundancy_score",
+                    "sentence_words_mean",
+                    "sentence_words_max",
+                    "unique_ratio",
+                    "language",
+                    "analysis_time",
+                    "cache_hit",
+                ],
+            },
+        }
+    }
+
+    fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
+        run(self.0, call).boxed()
+    }
+}
+
+async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
+    let stopwatch = call.state.clock.stopwatch();
+    let parameters: Parameters = call.parameters()?;
+    let name = name(measure, &parameters);
+    let shelf = Shelf::of(&call.state.cluster, &call.caller.service, call.deadline)?;
+    let known = match call.cache {
+        CacheControl::Normal => shelf.find(&name).await.ok().flatten(),
+        CacheControl::NoCache | CacheControl::NoStore => None,
+    };
+    let cache_hit = known.is_some();
+    let mut result = match known {
+        Some(found) => found.value,
+        None => {
+            let tongue = call.tongue;
+            let computed = tokio::task::spawn_blocking(move || compute(measure, &parameters));
+            let computed = computed.await;
+            let computed = computed.map_err(|_panicked| Problem::internal("analysis_failed"))?;
+            let computed = computed.map_err(|error| refusal(&error, tongue))?;
+            if call.cache != CacheControl::NoStore {
+                let keeping = Keeping {
+                    class: EntryClass::Cached,
+                    ttl: call.ttl(),
+                    only_if: OnlyIf::Always,
+                };
+                // What is not stored is computed again.
+                let _not_stored = shelf.put(&name, &computed, keeping).await;
+            }
+            computed
+        }
+    };
+    if let Some(result) = result.as_object_mut() {
+        let codes = result.get("suggestions").cloned();
+        if let Some(codes) = codes.filter(|_| measure == Measure::Quality) {
+            result.insert("suggestions".to_owned(), spoken(&codes, call.tongue));
+            result.insert("suggestion_codes".to_owned(), codes);
+        }
+        let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
+        result.insert("analysis_time".to_owned(), json!(seconds(elapsed_us)));
+        result.insert("cache_hit".to_owned(), json!(cache_hit));
+    }
+    Ok(Reply::Data(result))
+}
+
+fn compute(measure: Measure, parameters: &Parameters) -> Result<Value, AnalysisError> {
+    let options = Options {
+        threshold: parameters.threshold.unwrap_or(THRESHOLD_DEFAULT),
+        language: parameters.language,
+        table_seed: *TABLE_SEED,
+        ..Options::default()
+    };
+    let text = Text::new(&parameters.text)?;
+    let value = match measure {
+        Measure::Redundancy => serde_json::to_value(analysis::analyze(&text, &options)?),
+        Measure::Quality => serde_json::to_value(analysis::quality(&text, &options)?),
+        Measure::Similarity => {
+            let other = Text::new(parameters.other.as_deref().unwrap_or_default())?;
+            serde_json::to_value(analysis::similarity(&text, &other, &options)?)
+        }
+        Measure::Comparison => return compare(&text, &parameters.others, &options),
+    };
+    // Plain data always is JSON.
+    Ok(value.unwrap_or_default())
+}
+
+/// One text with several: the greatest resemblance, and each.
+fn compare(text: &Text, others: &[String], options: &Options) -> Result<Value, AnalysisError> {
+    let mut greatest = 0.0_f64;
+    let mut matches = Vec::with_capacity(others.len());
+    for (index, other) in others.iter().enumerate() {
+        let found = analysis::similarity(text, &Text::new(other)?, options)?;
+        greatest = greatest.max(found.similarity_score);
+        matches.push(json!({
+            "reference": index,
+            "similarity_score": found.similarity_score,
+            "is_similar": found.is_similar,
+        }));
+    }
+    Ok(json!({
+        "similarity_score": greatest,
+        "is_similar": greatest >= options.threshold,
+        "matches": matches,
+    }))
+}
+
+/// What an equal question has in common with this one.
+fn name(measure: Measure, parameters: &Parameters) -> String {
+    let Parameters {
+        text,
+        other,
+        others,
+        threshold,
+        language,
+    } = parameters;
+    let measure = match measure {
+        Measure::Redundancy => "redundancy",
+        Measure::Similarity => "similarity",
+        Measure::Comparison => "comparison",
+        Measure::Quality => "quality",
+    };
+    let asked = json!([FORM, measure, text, other, others, threshold, language]).to_string();
+    format!("analysis/{}", blake3::hash(asked.as_bytes()).to_hex())
+}
+
+/// Suggestions as a reader is told them.
+fn spoken(codes: &Value, tongue: Tongue) -> Value {
+    let codes = codes.as_array().into_iter().flatten();
+    let said = codes.filter_map(|code| {
+        let mut known = Suggestion::ALL.into_iter();
+        let suggestion = known.find(|suggestion| code == suggestion.code())?;
+        Some(Value::from(suggestion.message(tongue)))
+    });
+    said.collect()
+}
+
+fn refusal(error: &AnalysisError, tongue: Tongue) -> Problem {
+    let (detail, hint) = match (tongue, error) {
+        (Tongue::Spanish, AnalysisError::TooShort { characters }) => (
+            format!("el texto tiene {characters} caracteres, demasiado pocos"),
+            "envíe al menos 10 caracteres",
+        ),
+        (Tongue::Spanish, AnalysisError::TooLong) => (
+            "el texto es demasiado largo".to_owned(),
+            "envíe como máximo 50 000 caracteres, o las partes del texto por separado",
+        ),
+        _ => (error.to_string(), error.hint()),
+    };
+    Problem::bad_request(error.code(), detail).hint(hint)
+}

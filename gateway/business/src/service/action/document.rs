@@ -1,0 +1,116 @@
+//! `document`: has the model write a document, as a task, or at once with `wait`.
+//!
+//! The service's `system` text comes first in every prompt. What `about` says is shown with the task wherever it is listed.
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use ultrakv_gateway_core::problem::Problem;
+
+use super::{Action, Call, Reply, Terms, view};
+use crate::task::document::{DOCUMENT, Order};
+use crate::task::{Done, NewTask};
+
+/// The action.
+pub(super) struct Document;
+
+/// What `with` says.
+#[derive(Debug, Deserialize)]
+struct Parameters {
+    prompt: String,
+    title: String,
+    format: Option<String>,
+    language: Option<String>,
+    max_length: Option<u32>,
+    temperature: Option<f64>,
+    priority: Option<u8>,
+    area: Option<String>,
+    #[serde(default)]
+    about: Map<String, Value>,
+    #[serde(default)]
+    wait: bool,
+    #[serde(default)]
+    words: view::Words,
+}
+
+impl Action for Document {
+    fn terms(&self) -> Terms {
+        Terms {
+            needs: &["prompt", "title"],
+            takes: &[
+                "format",
+                "language",
+                "max_length",
+                "temperature",
+                "priority",
+                "area",
+                "about",
+                "wait",
+                "words",
+            ],
+            tells: &[],
+        }
+    }
+
+    fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
+        make(call).boxed()
+    }
+}
+
+async fn make(call: Call) -> Result<Reply, Problem> {
+    let parameters: Parameters = call.parameters()?;
+    let format = parameters.format.as_deref().unwrap_or("markdown");
+    let order = Order {
+        system: call.service.system.clone(),
+        prompt: parameters.prompt,
+        title: parameters.title.clone(),
+        format: view::format(format)?,
+        document_type: None,
+        language: parameters.language,
+        max_length: parameters.max_length,
+        temperature: parameters.temperature,
+        priority: parameters.priority,
+        payer: call.caller.payer(),
+    };
+    let mut about = parameters.about;
+    about.insert("title".to_owned(), json!(parameters.title));
+    let mut new = NewTask {
+        kind: DOCUMENT,
+        input: bytes::Bytes::new(),
+        about: Value::Object(about),
+        area: parameters.area.unwrap_or_default(),
+        priority: parameters.priority.unwrap_or(3),
+        is_once: false,
+    };
+    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    if parameters.wait {
+        let began_ms = tasks.now_ms();
+        let writer = call.state.writer();
+        let written = writer.write(service, &order, call.deadline, |_| {});
+        let written = written.await?;
+        let done = Done {
+            result: written.facts,
+            files: written.files,
+        };
+        let card = tasks
+            .record(service, new, (done, began_ms), call.deadline)
+            .await;
+        let mut told = view::task(&card?, &parameters.words, call.tongue);
+        if let Some(told) = told.as_object_mut() {
+            told.insert("content".to_owned(), json!(written.text));
+        }
+        return Ok(Reply::Data(told));
+    }
+    let input = serde_json::to_vec(&order).map_err(|_| Problem::internal("order_unwritable"))?;
+    new.input = input.into();
+    let card = tasks.create(service, new, call.deadline).await?;
+    let mut told = view::task(&card, &parameters.words, call.tongue);
+    // A courtesy: how long those before it took. Without an answer there is none.
+    let totals = tasks.totals(service, call.deadline).await.ok();
+    let mean = totals.and_then(|(_, totals)| totals.busy_ms.checked_div(totals.completed));
+    if let Some(told) = told.as_object_mut() {
+        told.insert("estimated_time".to_owned(), json!(mean.map(view::seconds)));
+    }
+    Ok(Reply::Data(told))
+}

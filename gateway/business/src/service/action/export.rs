@@ -1,0 +1,188 @@
+//! `export`: has a document written as a file, as a task. `validate`: says how good a document is, at once.
+
+use std::collections::BTreeMap;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_services::agents::Tongue;
+use ultrakv_services::export::{Document, DocumentType, Source, validate};
+
+use super::{Action, Call, Reply, Terms, view};
+use crate::task::NewTask;
+use crate::task::document::off_thread;
+use crate::task::export::{EXPORT, Order, Quality};
+
+/// `export`.
+pub(super) struct Export;
+
+/// `validate`.
+pub(super) struct Validate;
+
+/// What `with` says to `export`.
+#[derive(Debug, Deserialize)]
+struct Parameters {
+    document: Source,
+    format: String,
+    quality_level: Option<Quality>,
+    area: Option<String>,
+    #[serde(default)]
+    about: Value,
+    #[serde(default)]
+    words: view::Words,
+    template: Option<String>,
+    #[serde(default)]
+    templates: BTreeMap<String, Headings>,
+}
+
+/// The headings of a template, in their order, for each type of document that it has some for.
+type Headings = BTreeMap<DocumentType, Vec<String>>;
+
+/// What `with` says to `validate`.
+#[derive(Debug, Deserialize)]
+struct Judged {
+    document: Source,
+}
+
+impl Action for Export {
+    fn terms(&self) -> Terms {
+        Terms {
+            needs: &["document", "format"],
+            takes: &[
+                "quality_level",
+                "area",
+                "about",
+                "words",
+                "template",
+                "templates",
+            ],
+            tells: &[],
+        }
+    }
+
+    fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
+        async move {
+            let mut parameters: Parameters = call.parameters()?;
+            let template = parameters.fill_headings().then_some(parameters.template);
+            let format = view::format(&parameters.format)?;
+            // A document that cannot be is refused now, not by its task.
+            let mut source = parameters.document;
+            source.language = source.language.or_else(|| Some(language(call.tongue)));
+            source.created_s = Some(call.state.clock.unix().seconds());
+            let read = source.clone();
+            off_thread(move || Document::read(&read).map(drop)).await?;
+            let about = json!({
+                "title": source.title, "format": format, "document_type": source.document_type,
+                "quality_level": parameters.quality_level, "metadata": parameters.about,
+            });
+            let order = Order {
+                source,
+                format,
+                quality_level: parameters.quality_level.unwrap_or_default(),
+                in_spanish: call.tongue == Tongue::Spanish,
+            };
+            let input =
+                serde_json::to_vec(&order).map_err(|_| Problem::internal("order_unwritable"))?;
+            let new = NewTask {
+                kind: EXPORT,
+                input: input.into(),
+                about,
+                area: parameters.area.unwrap_or_default(),
+                priority: 3,
+                is_once: false,
+            };
+            let created = call
+                .state
+                .tasks
+                .create(&call.caller.service, new, call.deadline);
+            let mut told = view::task(&created.await?, &parameters.words, call.tongue);
+            if let Some(told) = told.as_object_mut() {
+                told.insert("template".to_owned(), json!(template.flatten()));
+            }
+            Ok(Reply::Data(told))
+        }
+        .boxed()
+    }
+}
+
+impl Parameters {
+    /// Gives sections without a heading those that the template has at their places. Whether it has some for such a document.
+    fn fill_headings(&mut self) -> bool {
+        let template = self.template.as_ref();
+        let template = template.and_then(|name| self.templates.get(name));
+        let kind = self.document.document_type.as_ref();
+        let Some(headings) = template.zip(kind).and_then(|(all, kind)| all.get(kind)) else {
+            return false;
+        };
+        for (section, heading) in self.document.sections.iter_mut().zip(headings) {
+            if section.heading.is_empty() {
+                section.heading.clone_from(heading);
+            }
+        }
+        true
+    }
+}
+
+impl Action for Validate {
+    fn terms(&self) -> Terms {
+        Terms {
+            needs: &["document"],
+            takes: &[],
+            tells: &[
+                "overall",
+                "formatting",
+                "content",
+                "accessibility",
+                "professional",
+                "issues",
+                "suggestions",
+            ],
+        }
+    }
+
+    fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
+        async move {
+            let Judged { document } = call.parameters()?;
+            let tongue = call.tongue;
+            let scores = off_thread(move || Ok(validate(&Document::read(&document)?, tongue)));
+            let scores = serde_json::to_value(scores.await?);
+            let scores = scores.map_err(|_| Problem::internal("scores_unwritable"))?;
+            Ok(Reply::Data(scores))
+        }
+        .boxed()
+    }
+}
+
+fn language(tongue: Tongue) -> String {
+    match tongue {
+        Tongue::Spanish => "es",
+        Tongue::English => "en",
+    }
+    .to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_template_names_what_has_no_name_and_nothing_else() {
+        let check = |kind: &str, template: &str, expected: Option<[&str; 3]>| {
+            let sections = json!([{"content": "a"}, {"heading": "Mine"}, {"content": "c"}]);
+            let with = json!({
+                "document": {"title": "x", "sections": sections, "document_type": kind}, "format": "txt",
+                "template": template, "templates": {"outline": {"memo": ["One", "Two"]}},
+            });
+            let mut parameters: Parameters = serde_json::from_value(with).expect("parameters");
+            assert_eq!(parameters.fill_headings(), expected.is_some(), "{template}");
+            let sections = parameters.document.sections.iter();
+            let headings: Vec<&str> = sections.map(|section| section.heading.as_str()).collect();
+            assert_eq!(headings, expected.unwrap_or(["", "Mine", ""]), "{template}");
+        };
+        check("memo", "outline", Some(["One", "Mine", ""]));
+        check("letter", "outline", None);
+        check("memo", "modern", None);
+    }
+}

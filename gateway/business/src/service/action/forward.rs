@@ -1,0 +1,324 @@
+//! `forward`: asks another HTTP service, through the cache, and hands its answer on as it is.
+//!
+//! The profile names a target of the node's settings and a path there. Fields that the path names are written into it, each as one
+//! segment that cannot end it; the others go on as the query, or as a JSON body where the route has one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use axum::response::Response;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Map, Value};
+use ultrakv_config::Route;
+use ultrakv_gateway_core::auth::is_for_us;
+use ultrakv_gateway_core::edge::Elsewhere;
+use ultrakv_gateway_core::outbound::Target;
+use ultrakv_gateway_core::problem::Problem;
+
+use super::{Action, Call, Form, Reply, Terms};
+use crate::forward::{Defaults, Fetch, is_hop};
+
+/// What an answer may depend on where a profile does not say.
+pub(super) static HEADERS: [HeaderName; 2] = [header::ACCEPT, header::ACCEPT_LANGUAGE];
+
+/// The action.
+pub(super) struct Forward;
+
+/// What `with` says.
+#[derive(Debug, Deserialize)]
+struct Parameters {
+    target: String,
+    path: String,
+    headers: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "time")]
+    fresh: Duration,
+    #[serde(default, deserialize_with = "time")]
+    stale: Duration,
+}
+
+fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+    let text = String::deserialize(from)?;
+    humantime::parse_duration(&text).map_err(serde::de::Error::custom)
+}
+
+impl Action for Forward {
+    fn terms(&self) -> Terms {
+        Terms {
+            needs: &["target", "path"],
+            takes: &["headers", "fresh", "stale"],
+            tells: &["nothing"],
+        }
+    }
+
+    fn check(&self, with: &Value) -> Result<(), String> {
+        let Some(headers) = with.get("headers").filter(|headers| !headers.is_null()) else {
+            return Ok(());
+        };
+        let names: Option<Vec<&str>> = headers
+            .as_array()
+            .and_then(|names| names.iter().map(Value::as_str).collect());
+        let names = names.ok_or("`headers` must be a list of names")?;
+        names
+            .iter()
+            .try_for_each(|name| passes(name).map_err(|why| format!("headers: `{name}` {why}")))
+    }
+
+    fn form(&self, _with: &Value) -> Form {
+        Form::Foreign
+    }
+
+    fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
+        async move {
+            let parameters: Parameters = call.parameters()?;
+            let fields = call.request.as_object().cloned().unwrap_or_default();
+            let (path, fields) = place(&parameters.path, fields)?;
+            // Whatever is no name kept the node from starting.
+            let headers = parameters.headers.map(|names| {
+                let names = names.iter().filter_map(|name| name.parse().ok());
+                names.collect::<Vec<HeaderName>>()
+            });
+            let errand = Errand {
+                target: call.state.outbound.target(&parameters.target)?.clone(),
+                method: call.route.route.method,
+                path,
+                fields,
+                headers: headers.as_deref().unwrap_or(&HEADERS),
+                defaults: Defaults {
+                    fresh: parameters.fresh,
+                    stale: parameters.stale,
+                },
+            };
+            Ok(Reply::Whole(forward(&call, errand).await?))
+        }
+        .boxed()
+    }
+}
+
+/// What a call wants of another service.
+pub(super) struct Errand<'a> {
+    pub(super) target: Target,
+    pub(super) method: ultrakv_config::Method,
+    pub(super) path: String,
+    /// The query, or the body of a method that has one.
+    pub(super) fields: Map<String, Value>,
+    /// The caller's headers that the answer may depend on.
+    pub(super) headers: &'a [HeaderName],
+    pub(super) defaults: Defaults,
+}
+
+/// Asks a target on behalf of a call, in the domain of the service that was asked.
+pub(super) async fn forward(call: &Call, errand: Errand<'_>) -> Result<Response, Problem> {
+    let Errand {
+        target,
+        method,
+        mut path,
+        fields,
+        headers,
+        defaults,
+    } = errand;
+    let mut headers = picked(&call.headers, headers);
+    let mut body = Vec::new();
+    let method = match method {
+        ultrakv_config::Method::Get => Method::GET,
+        ultrakv_config::Method::Post => Method::POST,
+        ultrakv_config::Method::Put => Method::PUT,
+        ultrakv_config::Method::Patch => Method::PATCH,
+        ultrakv_config::Method::Delete => Method::DELETE,
+    };
+    if matches!(method, Method::POST | Method::PUT | Method::PATCH) {
+        body = serde_json::to_vec(&fields).unwrap_or_default();
+        let json = HeaderValue::from_static("application/json");
+        headers.insert(header::CONTENT_TYPE, json);
+    } else if !fields.is_empty() {
+        let joint = if path.contains('?') { '&' } else { '?' };
+        path = format!("{path}{joint}{}", query(&fields));
+    }
+    let fetch = Fetch {
+        domain: call.state.cluster.domain(&call.caller.service, None)?,
+        target,
+        method,
+        path,
+        headers,
+        body: body.into(),
+        defaults,
+        cache: call.cache,
+        deadline: call.deadline,
+    };
+    let mut response = call.state.forwarder.forward(fetch).await?;
+    keep_own_word(response.headers_mut());
+    response.extensions_mut().insert(Elsewhere);
+    Ok(response)
+}
+
+/// Whether a caller's header of this name may be passed on, or why not.
+fn passes(name: &str) -> Result<(), &'static str> {
+    let Ok(name) = name.parse::<HeaderName>() else {
+        return Err("is not the name of a header");
+    };
+    if is_for_us(&name) {
+        return Err(
+            "stays here: it is for this node, as a token is; a target has its own `token_file`",
+        );
+    }
+    if is_hop(&name) || [header::HOST, header::CONTENT_LENGTH].contains(&name) {
+        return Err("cannot be passed on: each call has its own");
+    }
+    Ok(())
+}
+
+/// What a server tells browsers about its whole address, and they would take for this door's word: cookies, which they would send here from
+/// then on, and that they shall use TLS, another port, or forget what they keep.
+const OF_ADDRESS: [&str; 5] = [
+    "alt-svc",
+    "clear-site-data",
+    "set-cookie",
+    "set-cookie2",
+    "strict-transport-security",
+];
+
+/// Takes out what the other server says of its address, and of who may read and keep its answer: it knows nothing of this door's callers,
+/// nor of their tokens.
+fn keep_own_word(headers: &mut HeaderMap) {
+    let names = headers.keys();
+    let names = names.filter(|name| {
+        let name = name.as_str();
+        name.starts_with("access-control-") || OF_ADDRESS.contains(&name)
+    });
+    for name in names.cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+    headers.remove(header::EXPIRES);
+    let no_store = HeaderValue::from_static("no-store");
+    headers.insert(header::CACHE_CONTROL, no_store);
+}
+
+/// A path with the fields that it names, and the fields that it does not name. What was not given is left out.
+fn place(
+    path: &str,
+    mut fields: Map<String, Value>,
+) -> Result<(String, Map<String, Value>), Problem> {
+    let named: BTreeSet<&str> = Route::parameters(path).collect();
+    let mut filled = Vec::new();
+    for part in path.split('/') {
+        let name = part
+            .strip_prefix('{')
+            .and_then(|part| part.strip_suffix('}'));
+        let Some(name) = name else {
+            filled.push(part.to_owned());
+            continue;
+        };
+        let value = fields.get(name).map(plain).unwrap_or_default();
+        // These mean "here" and "up", however they are written; and many servers take a slash for one before they look for a route, also
+        // where it was written otherwise.
+        if matches!(value.as_str(), "" | "." | "..") || value.contains(['/', '\\']) {
+            let detail = format!("`{name}` must be one name, without a slash");
+            return Err(Problem::bad_request("field_invalid", detail)
+                .hint("send a name, not a way")
+                .param(name));
+        }
+        filled.push(encoded(&value));
+    }
+    fields.retain(|name, value| !named.contains(name.as_str()) && !value.is_null());
+    Ok((filled.join("/"), fields))
+}
+
+fn query(fields: &Map<String, Value>) -> String {
+    let pairs = fields.iter();
+    let pairs = pairs.map(|(name, value)| format!("{}={}", encoded(name), encoded(&plain(value))));
+    pairs.collect::<Vec<_>>().join("&")
+}
+
+/// Everything but letters and digits, so that no value ends its place.
+fn encoded(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+fn plain(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn picked(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
+    let mut picked = HeaderMap::new();
+    for name in names {
+        for value in headers.get_all(name) {
+            picked.append(name.clone(), value.clone());
+        }
+    }
+    picked
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn nobody_else_speaks_for_this_door() {
+        let sent = [
+            ("access-control-allow-origin", "*"),
+            ("access-control-allow-credentials", "true"),
+            ("cache-control", "public, max-age=60"),
+            ("expires", "Sun, 06 Nov 2044 08:49:37 GMT"),
+            ("set-cookie", "session=1; Path=/"),
+            ("set-cookie", "theme=dark"),
+            ("strict-transport-security", "max-age=63072000"),
+            ("alt-svc", "h3=\":443\""),
+            ("content-type", "text/plain"),
+        ];
+        let sent = sent.map(|(name, value)| {
+            let name = HeaderName::from_static(name);
+            (name, HeaderValue::from_static(value))
+        });
+        let mut headers = HeaderMap::from_iter(sent);
+        keep_own_word(&mut headers);
+        assert_eq!(headers.len(), 2, "{headers:?}");
+        assert_eq!(headers["content-type"], "text/plain");
+        assert_eq!(headers["cache-control"], "no-store");
+    }
+
+    #[test]
+    fn a_profile_lists_only_headers_that_can_be_passed_on() {
+        let check = |headers: Value| Forward.check(&json!({"target": "x", "headers": headers}));
+        assert_eq!(Forward.check(&json!({"target": "x"})), Ok(()));
+        assert_eq!(check(Value::Null), Ok(()));
+        assert_eq!(check(json!(["Accept", "x-tenant", "if-match"])), Ok(()));
+        for wrong in [
+            "Authorization",
+            "cookie",
+            "x-api-key",
+            "x-ultrakv-salt",
+            "proxy-authorization",
+            "Host",
+            "content-length",
+            "transfer-encoding",
+            "Connection",
+            "two words",
+            "{{ request.header }}",
+            "",
+        ] {
+            let refused = check(json!(["accept", wrong])).expect_err(wrong);
+            assert!(refused.contains(&format!("`{wrong}`")), "{refused}");
+        }
+        assert!(check(json!("accept")).is_err() && check(json!([7, null])).is_err());
+    }
+
+    #[test]
+    fn fields_go_where_the_path_names_them_and_cannot_leave_their_place() {
+        let fields = json!({"item": "a..b?c%2F", "page": 2, "none": null, "q": "x&y=z"});
+        let (path, rest) = place("/items/{item}", fields.as_object().unwrap().clone()).unwrap();
+        assert_eq!(path, "/items/a%2E%2Eb%3Fc%252F");
+        assert_eq!(query(&rest), "page=2&q=x%26y%3Dz");
+        for way in ["", ".", "..", "a/secret", "..\\x"] {
+            let fields = json!({"item": way}).as_object().unwrap().clone();
+            assert!(place("/items/{item}", fields).is_err(), "{way:?}");
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! A request against what its route takes: every refusal names the field and says what would be right, in the caller's language.
+//!
+//! What passes is complete: defaults are filled in, and what was not given is `null`.
+
+use axum::http::StatusCode;
+use serde_json::{Map, Number, Value};
+use ultrakv_config::{Field, FieldKind, Fields, Route};
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_services::analysis::Tongue;
+
+/// Most characters of a parameter in a path.
+pub(super) const PARAMETER_CHARS_MAX: usize = 255;
+
+/// A request as it was sent.
+#[derive(Debug, Clone)]
+pub(super) struct Sent {
+    /// The parameters of its path.
+    pub(super) path: Vec<(String, String)>,
+    /// What stood behind the `?`.
+    pub(super) query: Vec<(String, String)>,
+    /// Its body; `null` for none.
+    pub(super) body: Value,
+}
+
+/// Checks requests for one caller.
+pub(super) struct Checker {
+    pub(super) tongue: Tongue,
+}
+
+impl Checker {
+    /// The fields of path, query and body together.
+    ///
+    /// # Errors
+    /// 400 naming the first field that is missing, wrong or unknown.
+    pub(super) fn check(&self, route: &Route, sent: Sent) -> Result<Value, Problem> {
+        let mut request = Map::new();
+        let mut asked: Map<String, Value> = Map::new();
+        for (name, text) in sent.query {
+            let Some(field) = route.query.get(&name) else {
+                return Err(self.unknown(&name, &route.query));
+            };
+            let value = parsed(field, &text);
+            if field.kind == FieldKind::Array {
+                let list = asked
+                    .entry(name)
+                    .or_insert_with(|| Value::Array(Vec::new()));
+                if let Value::Array(items) = list {
+                    items.push(value);
+                }
+            } else if asked.insert(name.clone(), value).is_some() {
+                let said = self.say("was given twice", "se dio dos veces");
+                return Err(self.wrong(&name, said));
+            }
+        }
+        for (name, text) in &sent.path {
+            match route.query.get(name) {
+                Some(field) => {
+                    asked.insert(name.clone(), parsed(field, text));
+                }
+                None if (1..=PARAMETER_CHARS_MAX).contains(&text.chars().count()) => {
+                    request.insert(name.clone(), Value::String(text.clone()));
+                }
+                None => {
+                    let said = self.say(
+                        &format!("must have 1 to {PARAMETER_CHARS_MAX} characters"),
+                        &format!("debe tener de 1 a {PARAMETER_CHARS_MAX} caracteres"),
+                    );
+                    return Err(self.wrong(name, said));
+                }
+            }
+        }
+        request.append(&mut self.object("", &route.query, asked)?);
+        let mut body = match (sent.body, &route.body) {
+            (Value::Null, _) => Map::new(),
+            (Value::Object(body), Some(_)) => body,
+            (Value::Object(body), None) if body.is_empty() => body,
+            (_, None) => {
+                let said = self.say("this route takes no body", "esta ruta no recibe cuerpo");
+                let hint = self.say("send none", "no envíe ninguno");
+                return Err(Problem::bad_request("body_unexpected", said).hint(hint));
+            }
+            (_, Some(_)) => {
+                let said = self.say(
+                    "the body must be a JSON object",
+                    "el cuerpo debe ser un objeto JSON",
+                );
+                return Err(Problem::bad_request("field_invalid", said));
+            }
+        };
+        if let Some(fields) = &route.body {
+            self.take_repeated(&sent.path, &mut body)?;
+            request.append(&mut self.object("", fields, body)?);
+        }
+        Ok(Value::Object(request))
+    }
+
+    /// Takes out of a body what the path says already: clients that were written for a route without parameters send both.
+    fn take_repeated(
+        &self,
+        path: &[(String, String)],
+        body: &mut Map<String, Value>,
+    ) -> Result<(), Problem> {
+        for (name, text) in path {
+            let is_same = match body.remove(name) {
+                None | Some(Value::Null) => true,
+                Some(Value::String(given)) => given == *text,
+                Some(given) => {
+                    let written = given.to_string();
+                    written == *text
+                }
+            };
+            if !is_same {
+                let said = self.say(
+                    "is not what the path says",
+                    "no es lo que dice la ruta de la petición",
+                );
+                return Err(self.wrong(name, said));
+            }
+        }
+        Ok(())
+    }
+
+    /// The fields of one object, each as it must be.
+    fn object(
+        &self,
+        path: &str,
+        fields: &Fields,
+        mut given: Map<String, Value>,
+    ) -> Result<Map<String, Value>, Problem> {
+        let mut checked = Map::new();
+        for (name, field) in fields {
+            let place = format!("{path}{name}");
+            let value = given.remove(name).filter(|value| !value.is_null());
+            let value = match (value, &field.default) {
+                (Some(value), _) => self.value(&place, field, value)?,
+                (None, Some(default)) => default.clone(),
+                (None, None) if field.required => return Err(self.missing(&place)),
+                (None, None) => Value::Null,
+            };
+            checked.insert(name.clone(), value);
+        }
+        match given.keys().next() {
+            None => Ok(checked),
+            Some(name) => Err(self.unknown(&format!("{path}{name}"), fields)),
+        }
+    }
+
+    fn value(&self, place: &str, field: &Field, value: Value) -> Result<Value, Problem> {
+        match (field.kind, value) {
+            (FieldKind::Any, value) => Ok(value),
+            (FieldKind::String, Value::String(text)) => {
+                self.text(place, field, &text)?;
+                Ok(Value::String(text))
+            }
+            (FieldKind::Boolean, Value::Bool(flag)) => Ok(Value::Bool(flag)),
+            (FieldKind::Integer, Value::Number(number)) if is_whole(&number) => {
+                self.number(place, field, number)
+            }
+            (FieldKind::Number, Value::Number(number)) => self.number(place, field, number),
+            (FieldKind::Array, Value::Array(items)) => self.list(place, field, items),
+            (FieldKind::Object, Value::Object(given)) => match &field.properties {
+                Some(fields) => {
+                    let checked = self.object(&format!("{place}."), fields, given)?;
+                    Ok(Value::Object(checked))
+                }
+                None => Ok(Value::Object(given)),
+            },
+            _ => {
+                let (english, spanish) = match field.kind {
+                    FieldKind::String | FieldKind::Any => ("a text", "un texto"),
+                    FieldKind::Boolean => ("true or false", "true o false"),
+                    FieldKind::Integer => ("a whole number", "un número entero"),
+                    FieldKind::Number => ("a number", "un número"),
+                    FieldKind::Array => ("a list", "una lista"),
+                    FieldKind::Object => ("an object", "un objeto"),
+                };
+                let said = self.say(
+                    &format!("must be {english}"),
+                    &format!("debe ser {spanish}"),
+                );
+                Err(self.wrong(place, said))
+            }
+        }
+    }
+
+    fn text(&self, place: &str, field: &Field, text: &str) -> Result<(), Problem> {
+        if !field.choices.is_empty() && !field.choices.iter().any(|choice| choice == text) {
+            let choices = field.choices.join(", ");
+            let said = self.say(
+                &format!("must be one of: {choices}"),
+                &format!("debe ser uno de: {choices}"),
+            );
+            return Err(self.wrong(place, said));
+        }
+        if field.not_built.iter().any(|choice| choice == text) {
+            let said = self.say("is not built yet", "todavía no existe");
+            let hint = self.say("choose another", "elija otro");
+            let detail = format!("`{place}`: `{text}` {said}");
+            return Err(
+                Problem::new(StatusCode::NOT_IMPLEMENTED, "not_built", detail)
+                    .hint(hint)
+                    .param(place),
+            );
+        }
+        let characters = u32::try_from(text.chars().count()).unwrap_or(u32::MAX);
+        let units = ("characters", "caracteres");
+        self.size(
+            place,
+            characters,
+            (field.min_length, field.max_length),
+            units,
+        )
+    }
+
+    fn list(&self, place: &str, field: &Field, items: Vec<Value>) -> Result<Value, Problem> {
+        let count = u32::try_from(items.len()).unwrap_or(u32::MAX);
+        let units = ("items", "elementos");
+        self.size(place, count, (field.min_items, field.max_items), units)?;
+        let Some(item) = &field.items else {
+            return Ok(Value::Array(items));
+        };
+        let items = items.into_iter().enumerate();
+        let checked =
+            items.map(|(index, value)| self.value(&format!("{place}[{index}]"), item, value));
+        checked.collect::<Result<_, _>>().map(Value::Array)
+    }
+
+    fn number(&self, place: &str, field: &Field, number: Number) -> Result<Value, Problem> {
+        let value = number.as_f64().unwrap_or(f64::NAN);
+        let low = field.minimum.filter(|minimum| value < *minimum);
+        let high = field.maximum.filter(|maximum| value > *maximum);
+        let said = match (low, high) {
+            (Some(minimum), _) => self.say(
+                &format!("must be at least {minimum}"),
+                &format!("debe ser al menos {minimum}"),
+            ),
+            (None, Some(maximum)) => self.say(
+                &format!("must be at most {maximum}"),
+                &format!("debe ser como máximo {maximum}"),
+            ),
+            (None, None) => return Ok(Value::Number(number)),
+        };
+        Err(self.wrong(place, said))
+    }
+
+    /// Holds a number of characters or items to its bounds.
+    fn size(
+        &self,
+        place: &str,
+        size: u32,
+        (min, max): (Option<u32>, Option<u32>),
+        (english, spanish): (&str, &str),
+    ) -> Result<(), Problem> {
+        let said = match (min.filter(|min| size < *min), max.filter(|max| size > *max)) {
+            (Some(min), _) => self.say(
+                &format!("must have at least {min} {english}, not {size}"),
+                &format!("debe tener al menos {min} {spanish}, no {size}"),
+            ),
+            (None, Some(max)) => self.say(
+                &format!("must have at most {max} {english}, not {size}"),
+                &format!("debe tener como máximo {max} {spanish}, no {size}"),
+            ),
+            (None, None) => return Ok(()),
+        };
+        Err(self.wrong(place, said))
+    }
+
+    fn say(&self, english: &str, spanish: &str) -> String {
+        match self.tongue {
+            Tongue::Spanish => spanish,
+            Tongue::English => english,
+        }
+        .to_owned()
+    }
+
+    fn wrong(&self, place: &str, said: String) -> Problem {
+        let hint = self.say(
+            "/docs shows what this route takes",
+            "/docs muestra lo que recibe esta ruta",
+        );
+        Problem::bad_request("field_invalid", format!("`{place}` {said}"))
+            .hint(hint)
+            .param(place)
+    }
+
+    fn missing(&self, place: &str) -> Problem {
+        let said = self.say("is required", "es obligatorio");
+        let hint = self.say("add the field", "añada el campo");
+        Problem::bad_request("field_missing", format!("`{place}` {said}"))
+            .hint(hint)
+            .param(place)
+    }
+
+    fn unknown(&self, place: &str, fields: &Fields) -> Problem {
+        let said = self.say(
+            "is not a field of this route",
+            "no es un campo de esta ruta",
+        );
+        let shown: String = place.chars().take(64).collect();
+        let name = place.rsplit('.').next().unwrap_or(place);
+        let near = ultrakv_config::closest(name, fields.keys().map(String::as_str));
+        let all = || fields.keys().cloned().collect::<Vec<_>>().join(", ");
+        let hint = match near {
+            Some(near) => self.say(
+                &format!("did you mean `{near}`?"),
+                &format!("¿quiso decir `{near}`?"),
+            ),
+            None => self.say(
+                &format!("the fields are: {}", all()),
+                &format!("los campos son: {}", all()),
+            ),
+        };
+        Problem::bad_request("field_unknown", format!("`{shown}` {said}"))
+            .hint(hint)
+            .param(shown)
+    }
+}
+
+/// A parameter of a path or query as the kind of value that its field has; as text where it is none, for the check to refuse.
+fn parsed(field: &Field, text: &str) -> Value {
+    let kind = match (field.kind, &field.items) {
+        (FieldKind::Array, Some(item)) => item.kind,
+        (kind, _) => kind,
+    };
+    let value = match kind {
+        FieldKind::Integer | FieldKind::Number | FieldKind::Boolean => {
+            serde_json::from_str(text).ok()
+        }
+        _ => None,
+    };
+    value.unwrap_or_else(|| Value::String(text.to_owned()))
+}
+
+fn is_whole(number: &Number) -> bool {
+    number.is_i64() || number.is_u64()
+}

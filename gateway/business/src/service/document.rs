@@ -1,0 +1,364 @@
+//! A service's door described as OpenAPI 3.1, made from the very list that is served and the very fields that are checked.
+
+use serde_json::{Map, Value, json};
+use ultrakv_config::{Field, FieldKind, Fields, Route, Words};
+use ultrakv_gateway_core::openapi::WAITS;
+use ultrakv_gateway_core::problem::PROBLEM_JSON;
+use ultrakv_gateway_inference::api::request_head::EVENT_STREAM;
+use ultrakv_services::analysis::Tongue;
+use ultrakv_services::export::Format;
+
+use super::action::Form;
+use super::check::PARAMETER_CHARS_MAX;
+use super::language::said;
+use super::prepare::HEALTH;
+use super::{Served, Service};
+
+/// Failures that any route may answer with, and when.
+const FAILURES: [(&str, &str, &str); 14] = [
+    (
+        "400",
+        "The request is wrong; `code` says how and `param` where.",
+        "La petición es incorrecta; `code` dice cómo y `param` dónde.",
+    ),
+    (
+        "401",
+        "The door asks for a token that it knows.",
+        "La puerta pide un token que conozca.",
+    ),
+    (
+        "403",
+        "The caller may not do this here.",
+        "Quien llama no puede hacer esto aquí.",
+    ),
+    (
+        "404",
+        "There is no such thing; `code` says what is missing.",
+        "No existe; `code` dice qué falta.",
+    ),
+    (
+        "408",
+        "The body did not arrive in time.",
+        "El cuerpo no llegó a tiempo.",
+    ),
+    (
+        "409",
+        "It cannot be done as things are; `code` says why.",
+        "No se puede hacer tal como están las cosas; `code` dice por qué.",
+    ),
+    (
+        "413",
+        "The request is larger than the service takes.",
+        "La petición es más grande de lo que el servicio admite.",
+    ),
+    (
+        "415",
+        "The body is no JSON, or compressed.",
+        "El cuerpo no es JSON, o está comprimido.",
+    ),
+    (
+        "421",
+        "The request names a host that is not this machine, and the door asks for no token.",
+        "La petición nombra un servidor que no es esta máquina, y la puerta no pide token.",
+    ),
+    (
+        "429",
+        "As much is in progress as may be; come back after `Retry-After`.",
+        "Hay tantas peticiones en curso como puede haber; vuelva tras `Retry-After`.",
+    ),
+    (
+        "500",
+        "A fault of the server; the log has the cause under the request's id.",
+        "Un fallo del servidor; la causa está en el registro con el id de la petición.",
+    ),
+    (
+        "503",
+        "A part of the node is down or stopping; come back after `Retry-After`.",
+        "Una parte del nodo está caída o parando; vuelva tras `Retry-After`.",
+    ),
+    (
+        "504",
+        "The deadline passed before the answer was ready: the door's, or the seconds that the request gave in `x-request-timeout`.",
+        "El plazo venció antes de que la respuesta estuviera lista: el de la puerta, o los segundos que la petición dio en `x-request-timeout`.",
+    ),
+    (
+        "507",
+        "The service has no room left to keep what it makes.",
+        "Al servicio no le queda sitio para guardar lo que hace.",
+    ),
+];
+
+/// What is documented and not built, in English and Spanish.
+const UNBUILT: (&str, &str) = (
+    "What is asked for is not built yet; `hint` says what there is.",
+    "Lo que se pide todavía no existe; `hint` dice qué hay.",
+);
+
+/// What tells whether the service can work, in English and Spanish.
+const HEALTHY: (&str, &str) = (
+    "Whether the service can work.",
+    "Si el servicio puede trabajar.",
+);
+
+/// What else every such door has, in English and Spanish.
+const STANDARD: [(&str, &str, &str); 2] = [
+    (
+        "/",
+        "What stands behind this door.",
+        "Qué hay tras esta puerta.",
+    ),
+    (
+        "/openapi.json",
+        "This document; `/docs` shows it as a page.",
+        "Este documento; `/docs` lo muestra como página.",
+    ),
+];
+
+/// What an answer in events has, in English and Spanish.
+const PIECES: (&str, &str) = (
+    "`token` events with more `text`, then `done` with the whole answer, or `error` with a problem.",
+    "Eventos `token` con más `text`; al final `done` con la respuesta entera, o `error` con un problema.",
+);
+
+/// The description of a service's door. `beside` describes what it has beside its profile's routes, and what all refer to.
+pub(super) fn of(service: &Service, beside: &Value, tongue: Tongue) -> Value {
+    let mut paths = beside["paths"].as_object().cloned().unwrap_or_default();
+    let webhooks = shorter(&paths);
+    paths.extend(webhooks);
+    for served in service.served() {
+        let item = paths
+            .entry(served.path.clone())
+            .or_insert_with(|| json!({}));
+        if let Some(item) = item.as_object_mut() {
+            let method = served.method().name().to_ascii_lowercase();
+            item.insert(method, operation(served, tongue));
+        }
+    }
+    let health = HEALTH.map(|path| (path, HEALTHY.0, HEALTHY.1));
+    for (path, english, spanish) in health.into_iter().chain(STANDARD) {
+        let told = pick(tongue, english, spanish);
+        let answer = json!({"description": told, "content": {"application/json": {}}});
+        let mut responses = Map::from_iter([("200".to_owned(), answer.clone())]);
+        if HEALTH.contains(&path) {
+            responses.insert("503".to_owned(), answer);
+        }
+        let operation = json!({
+            "summary": told, "tags": [service.name], "security": [], "responses": responses,
+        });
+        paths.insert(path.to_owned(), json!({"get": operation}));
+    }
+    let profile = &service.profile;
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": said(&profile.title, tongue),
+            "description": said(&profile.summary, tongue),
+            "version": env!("CARGO_PKG_VERSION"),
+            "license": {"name": "Apache-2.0 OR MIT", "identifier": "Apache-2.0 OR MIT"},
+        },
+        "paths": paths,
+        "components": beside["components"],
+    })
+}
+
+/// Webhooks once more, at the shorter paths that the original documents too.
+fn shorter(paths: &Map<String, Value>) -> Vec<(String, Value)> {
+    let webhooks = paths.iter().filter_map(|(path, item)| {
+        let path = path.strip_prefix("/api/v1")?;
+        let mut item = path.starts_with("/webhooks").then(|| item.clone())?;
+        for operation in item.as_object_mut()?.values_mut() {
+            // It names one operation of a document.
+            operation.as_object_mut()?.remove("operationId");
+        }
+        Some((path.to_owned(), item))
+    });
+    webhooks.collect()
+}
+
+fn operation(served: &Served, tongue: Tongue) -> Value {
+    let route = &served.route.route;
+    let mut operation = json!({
+        "summary": said(&route.summary, tongue),
+        "tags": [served.service.name],
+        "parameters": parameters(&served.path, route, tongue),
+        "responses": responses(served, tongue),
+        // A door without tokens is on this machine only; there the empty requirement holds.
+        "security": [{"bearer": []}, {"api_key": []}, {}],
+    });
+    if let (Some(fields), Some(operation)) = (&route.body, operation.as_object_mut()) {
+        let required = fields.values().any(|field| field.required);
+        let content = json!({"application/json": {"schema": object(fields, tongue)}});
+        let body = json!({"required": required, "content": content});
+        operation.insert("requestBody".to_owned(), body);
+    }
+    operation
+}
+
+/// Everything that a route may answer with, by status.
+fn responses(served: &Served, tongue: Tongue) -> Map<String, Value> {
+    let route = &served.route.route;
+    let form = served.route.action.form(&route.with);
+    let failure = |told: &str| {
+        let content = json!({PROBLEM_JSON: {"schema": {"$ref": "#/components/schemas/Problem"}}});
+        json!({"description": told, "content": content})
+    };
+    let failures = FAILURES.into_iter().map(|(status, english, spanish)| {
+        let told = pick(tongue, english, spanish);
+        (status.to_owned(), failure(told))
+    });
+    let mut responses: Map<String, Value> = failures.collect();
+    let body = route.body.iter().flat_map(Fields::values);
+    if form == Form::Unbuilt || route.query.values().chain(body).any(is_unbuilt) {
+        let told = pick(tongue, UNBUILT.0, UNBUILT.1);
+        responses.insert("501".to_owned(), failure(told));
+    }
+    let good = match form {
+        Form::Unbuilt => return responses,
+        Form::Foreign => "default".to_owned(),
+        Form::Data | Form::File => route.status.to_string(),
+    };
+    let told = said(&route.summary, tongue);
+    let answer = json!({"description": told, "content": content(served, form, tongue)});
+    responses.insert(good, answer);
+    responses
+}
+
+/// What a good answer is, by its media type.
+fn content(served: &Served, form: Form, tongue: Tongue) -> Value {
+    let mut content = Map::new();
+    match form {
+        Form::Data => {
+            let schema = answer(&served.route.route.answer);
+            content.insert("application/json".to_owned(), json!({"schema": schema}));
+        }
+        Form::File => content.extend(Format::ALL.map(|format| {
+            let media_type = format.media_type().split(';').next();
+            (media_type.unwrap_or_default().to_owned(), json!({}))
+        })),
+        Form::Foreign | Form::Unbuilt => {
+            content.insert("*/*".to_owned(), json!({}));
+        }
+    }
+    if served.route.action.tells_pieces() {
+        let text = json!({"type": "string"});
+        let event = json!({
+            "type": "object", "description": pick(tongue, PIECES.0, PIECES.1),
+            "properties": {"event": text, "data": text}, "required": ["event", "data"],
+        });
+        content.insert(EVENT_STREAM.to_owned(), json!({"schema": event}));
+    }
+    content.into()
+}
+
+/// Whether something of a field is documented and not built.
+fn is_unbuilt(field: &Field) -> bool {
+    let parts = field.properties.iter().flat_map(Fields::values);
+    let mut parts = parts.chain(field.items.as_deref());
+    !field.not_built.is_empty() || parts.any(is_unbuilt)
+}
+
+/// What stands in the path and behind the `?`, and how long the caller waits.
+fn parameters(path: &str, route: &Route, tongue: Tongue) -> Vec<Value> {
+    let in_path: Vec<&str> = Route::parameters(path).collect();
+    let text = Field {
+        min_length: Some(1),
+        max_length: u32::try_from(PARAMETER_CHARS_MAX).ok(),
+        ..Field::default()
+    };
+    let path = in_path.iter().map(|name| {
+        let field = route.query.get(*name).unwrap_or(&text);
+        json!({"name": name, "in": "path", "required": true, "schema": schema(field, tongue)})
+    });
+    let query = route.query.iter();
+    let query = query.filter(|(name, _)| !in_path.contains(&name.as_str()));
+    let query = query.map(|(name, field)| {
+        json!({"name": name, "in": "query", "required": field.required, "schema": schema(field, tongue)})
+    });
+    let waits = json!({"$ref": WAITS});
+    path.chain(query).chain([waits]).collect()
+}
+
+fn object(fields: &Fields, tongue: Tongue) -> Value {
+    let properties: Map<String, Value> = fields
+        .iter()
+        .map(|(name, field)| (name.clone(), schema(field, tongue)))
+        .collect();
+    let required: Vec<&String> = fields
+        .iter()
+        .filter(|(_, field)| field.required)
+        .map(|(name, _)| name)
+        .collect();
+    json!({
+        "type": "object", "properties": properties, "required": required, "additionalProperties": false,
+    })
+}
+
+/// A field in JSON Schema's words.
+fn schema(field: &Field, tongue: Tongue) -> Value {
+    let mut schema = match (field.kind, &field.properties) {
+        (FieldKind::Any, _) => json!({}),
+        (FieldKind::Object, Some(fields)) => object(fields, tongue),
+        (kind, _) => json!({"type": type_name(kind)}),
+    };
+    let told = |words: &Words| Value::from(said(words, tongue));
+    let words = [
+        ("description", field.description.as_ref().map(told)),
+        ("default", field.default.clone()),
+        (
+            "enum",
+            (!field.choices.is_empty()).then(|| field.choices.clone().into()),
+        ),
+        ("minLength", field.min_length.map(Value::from)),
+        ("maxLength", field.max_length.map(Value::from)),
+        ("minimum", field.minimum.map(Value::from)),
+        ("maximum", field.maximum.map(Value::from)),
+        ("minItems", field.min_items.map(Value::from)),
+        ("maxItems", field.max_items.map(Value::from)),
+        (
+            "items",
+            field.items.as_ref().map(|item| self::schema(item, tongue)),
+        ),
+        (
+            "examples",
+            field.example.clone().map(|example| vec![example].into()),
+        ),
+    ];
+    if let Some(schema) = schema.as_object_mut() {
+        let given = words.into_iter();
+        schema.extend(given.filter_map(|(word, value)| Some((word.to_owned(), value?))));
+    }
+    schema
+}
+
+const fn type_name(kind: FieldKind) -> &'static str {
+    match kind {
+        FieldKind::String | FieldKind::Any => "string",
+        FieldKind::Integer => "integer",
+        FieldKind::Number => "number",
+        FieldKind::Boolean => "boolean",
+        FieldKind::Array => "array",
+        FieldKind::Object => "object",
+    }
+}
+
+/// What an answer has for certain: the names that the profile gives it.
+fn answer(written: &Value) -> Value {
+    match written {
+        Value::Object(fields) => {
+            let properties: Map<String, Value> = fields
+                .iter()
+                .map(|(name, field)| (name.clone(), answer(field)))
+                .collect();
+            let required: Vec<&String> = fields.keys().collect();
+            json!({"type": "object", "properties": properties, "required": required})
+        }
+        _ => json!({}),
+    }
+}
+
+const fn pick(tongue: Tongue, english: &'static str, spanish: &'static str) -> &'static str {
+    match tongue {
+        Tongue::Spanish => spanish,
+        Tongue::English => english,
+    }
+}

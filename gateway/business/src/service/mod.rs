@@ -1,0 +1,204 @@
+//! The business services: one generic mechanism that serves whatever a profile describes.
+//!
+//! ```text
+//! request ─► door ─► check (fields, defaults) ─► with (filled) ─► action ─► answer (filled) ─► response
+//!                    └───────────── all of it as the profile says ─────────────┘
+//! ```
+//! A `Service` is a profile whose every word was understood: its templates parse and name only what there is, its actions exist and
+//! get what they need, its paths do not meet. What was not understood keeps the node from starting, with file and line. Nothing here
+//! knows a service by name; `docs/services.md` tells how one is made.
+
+pub(crate) mod action;
+mod check;
+mod document;
+mod journal;
+pub(crate) mod language;
+mod pass;
+mod prepare;
+mod request;
+mod response;
+pub mod routes;
+mod shape;
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
+use ultrakv_config::{Method, Profile, Settings};
+use ultrakv_gateway_core::auth::Verb;
+
+use self::action::Action;
+use self::journal::Journal;
+pub use self::prepare::ProfileError;
+pub(crate) use self::request::nothing;
+use self::shape::Shape;
+
+/// The services of this node that have a profile.
+#[derive(Clone, Default)]
+pub struct Catalogue {
+    services: Arc<BTreeMap<String, Arc<Service>>>,
+    journal: Arc<Journal>,
+}
+
+/// A service that is ready to be asked.
+pub struct Service {
+    /// Its name, which lives as long as the process.
+    pub name: &'static str,
+    /// What it was made from.
+    pub profile: Arc<Profile>,
+    /// Every path that it answers at, with what it answers there.
+    served: Vec<Served>,
+    /// Where in `served` each path is, for requests that come from other services.
+    paths: matchit::Router<Vec<usize>>,
+}
+
+/// A route that a path leads to, and what the path says beside it.
+pub(crate) struct Way<'a> {
+    served: &'a Served,
+    parameters: Vec<(String, String)>,
+}
+
+/// One method at one path.
+#[derive(Clone)]
+pub(crate) struct Served {
+    /// The whole path, with its parameters in braces.
+    pub(crate) path: String,
+    /// Whose route it is: another service's where that is mounted here.
+    pub(crate) service: Arc<Profile>,
+    /// What is done there.
+    pub(crate) route: Arc<Prepared>,
+}
+
+/// A route that was understood.
+pub(crate) struct Prepared {
+    /// As its profile has it.
+    pub(crate) route: ultrakv_config::Route,
+    /// Its method and the first of its paths.
+    pub(crate) name: &'static str,
+    action: &'static dyn Action,
+    find: Option<Shape>,
+    keep: Option<Kept>,
+    with: Shape,
+    answer: Option<Shape>,
+}
+
+/// Under which name something is kept, and what where it is not the answer.
+struct Kept {
+    name: Shape,
+    value: Option<Shape>,
+}
+
+impl Catalogue {
+    /// The services that the settings describe.
+    ///
+    /// # Errors
+    /// The first thing in a profile that cannot be.
+    pub fn new(settings: &Settings) -> Result<Self, ProfileError> {
+        prepare::all(settings).map(|services| Self {
+            services: Arc::new(services),
+            journal: Arc::default(),
+        })
+    }
+
+    /// All of them, by name.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.services.values()
+    }
+
+    /// What they have asked each other.
+    pub(crate) fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// The service of that name.
+    pub fn find(&self, name: &str) -> Option<&Arc<Service>> {
+        self.services.get(name)
+    }
+}
+
+impl std::fmt::Debug for Catalogue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_set().entries(self.services.keys()).finish()
+    }
+}
+
+impl Service {
+    /// Every path that it answers at.
+    pub(crate) fn served(&self) -> &[Served] {
+        &self.served
+    }
+
+    /// Each of its own routes once, at the first of its paths.
+    pub(crate) fn operations(&self) -> impl Iterator<Item = &Served> {
+        let prefix = self.profile.prefixes.first().map_or("", String::as_str);
+        let own = self.served.iter();
+        let own = own.filter(|served| served.service.name == self.name);
+        own.filter(move |served| {
+            let first = served.route.route.paths.first();
+            first.is_some_and(|path| served.path.strip_prefix(prefix) == Some(path.as_str()))
+        })
+    }
+
+    /// The route that answers this method at this path.
+    pub(crate) fn way(&self, method: Method, path: &str) -> Option<Way<'_>> {
+        let matched = self.paths.at(path).ok()?;
+        let mut there = matched
+            .value
+            .iter()
+            .filter_map(|index| self.served.get(*index));
+        let served = there.find(|served| served.method() == method)?;
+        let parameters = matched.params.iter();
+        Some(Way {
+            served,
+            parameters: parameters
+                .map(|(name, value)| {
+                    let value = percent_decode_str(value).decode_utf8_lossy();
+                    (name.to_owned(), value.into_owned())
+                })
+                .collect(),
+        })
+    }
+}
+
+impl Way<'_> {
+    /// The path as its profile writes it: one of few, unlike what callers send.
+    pub(crate) fn path(&self) -> &str {
+        &self.served.path
+    }
+
+    /// The service that answers there.
+    pub(crate) fn service(&self) -> &'static str {
+        lasting(&self.served.service.name)
+    }
+}
+
+impl Served {
+    /// How it is asked.
+    pub(crate) fn method(&self) -> Method {
+        self.route.route.method
+    }
+
+    /// What it does to its service, as scopes have it.
+    fn verb(&self) -> Verb {
+        if self.method() == Method::Get {
+            Verb::Read
+        } else {
+            Verb::Write
+        }
+    }
+}
+
+/// A service's name as a door carries it through logs and metrics, which want names that live as long as the process. Each is kept
+/// once, and there are as many as there are profiles.
+fn lasting(name: &str) -> &'static str {
+    static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let mut names = NAMES.lock();
+    if let Some(known) = names.get(name) {
+        return known;
+    }
+    let kept: &'static str = Box::leak(name.to_owned().into_boxed_str());
+    names.insert(kept);
+    kept
+}

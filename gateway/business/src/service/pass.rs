@@ -1,0 +1,144 @@
+//! Asking one service of this node on behalf of another: the same check, the same action, the same places and figures as at its own
+//! door, without a network between them.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Map, Value, json};
+use ultrakv_config::Method;
+use ultrakv_gateway_core::problem::Problem;
+
+use super::action::{Call, Events};
+use super::check::Sent;
+use super::request::{Answered, Ask};
+use super::{Service, Way};
+
+/// The largest file that is handed on inside JSON.
+const FILE_BYTES_MAX: usize = 8 << 20;
+
+/// What a service is asked, and at which of its routes.
+pub(super) struct Passed<'a> {
+    pub(super) way: Way<'a>,
+    pub(super) query: Vec<(String, String)>,
+    pub(super) data: Map<String, Value>,
+}
+
+/// Asks a service; answers its status and its JSON. A refusal is an answer too: its problem.
+pub(super) async fn pass(call: &Call, passed: Passed<'_>) -> (StatusCode, Value) {
+    match asked(call, passed).await {
+        Ok(answer) => answer,
+        Err(problem) => told(call, problem),
+    }
+}
+
+/// A refusal as an answer, in the caller's language.
+pub(super) fn told(call: &Call, problem: Problem) -> (StatusCode, Value) {
+    let problem = problem.said_in(super::language::language(call.tongue));
+    let body = problem.body(Some(&call.request_id));
+    let told = serde_json::to_value(body).unwrap_or_default();
+    (problem.status(), told)
+}
+
+async fn asked(call: &Call, passed: Passed<'_>) -> Result<(StatusCode, Value), Problem> {
+    let Passed {
+        way,
+        mut query,
+        data,
+    } = passed;
+    let body = if way.served.route.route.body.is_some() {
+        Value::Object(data)
+    } else {
+        query.extend(data.into_iter().map(|(name, value)| (name, plain(&value))));
+        Value::Null
+    };
+    let ask = Ask {
+        caller: call.caller.clone(),
+        sent: Sent {
+            path: way.parameters,
+            query,
+            body,
+        },
+        deadline: call.deadline,
+        tongue: call.tongue,
+        request_id: call.request_id.clone(),
+        cache: call.cache,
+        // Whoever passes the request on reads one answer.
+        events: Events::Never,
+        headers: call.headers.clone(),
+    };
+    match way.served.answer(&call.state, ask).await? {
+        Answered::Json(status, value) => Ok((status, value)),
+        Answered::Whole(response) => json_of(response).await,
+    }
+}
+
+impl Service {
+    /// What an endpoint, as another service names it, asks: a path, and maybe a query.
+    ///
+    /// # Errors
+    /// 404 when the service has no such route.
+    pub(super) fn endpoint(
+        &self,
+        method: Method,
+        endpoint: &str,
+        data: Map<String, Value>,
+    ) -> Result<Passed<'_>, Problem> {
+        let (path, query) = endpoint.split_once('?').unwrap_or((endpoint, ""));
+        let path = format!("/{}", path.trim_start_matches('/'));
+        let way = self.way(method, &path).ok_or_else(|| {
+            let detail = format!("{} has no {} {path}", self.name, method.name());
+            Problem::not_found("route_unknown", detail)
+                .hint("the operations of the system list its routes")
+                .param("endpoint")
+        })?;
+        Ok(Passed {
+            way,
+            query: parsed(query)?,
+            data,
+        })
+    }
+}
+
+/// The parameters behind a `?`.
+fn parsed(query: &str) -> Result<Vec<(String, String)>, Problem> {
+    let uri = format!("/?{query}").parse::<axum::http::Uri>();
+    let uri = uri.map_err(|_| {
+        Problem::bad_request("query_invalid", "the endpoint's query is not a query")
+            .param("endpoint")
+    })?;
+    let read = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(&uri);
+    let read = read.map_err(|error| {
+        Problem::bad_request("query_invalid", error.to_string()).param("endpoint")
+    })?;
+    Ok(read.0)
+}
+
+/// A value as a query writes it.
+fn plain(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// A response as JSON, whatever it is.
+pub(super) async fn json_of(response: Response) -> Result<(StatusCode, Value), Problem> {
+    let status = response.status();
+    let media_type = response.headers().get(axum::http::header::CONTENT_TYPE);
+    let media_type = media_type.and_then(|value| value.to_str().ok());
+    let media_type = media_type.unwrap_or("application/octet-stream").to_owned();
+    let bytes = axum::body::to_bytes(response.into_body(), FILE_BYTES_MAX).await;
+    let bytes = bytes.map_err(|_| {
+        let detail = format!("the file has more than {FILE_BYTES_MAX} bytes");
+        Problem::new(StatusCode::BAD_GATEWAY, "file_too_large", detail)
+            .hint("ask for it at the service's own door")
+    })?;
+    if media_type.starts_with("application/json")
+        && let Ok(value) = serde_json::from_slice(&bytes)
+    {
+        return Ok((status, value));
+    }
+    let value = json!({"media_type": media_type, "base64": STANDARD.encode(&bytes)});
+    Ok((status, value))
+}

@@ -1,0 +1,246 @@
+//! From profiles to services: every word is understood before a door opens, or the node does not start.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde_json::Value;
+use ultrakv_config::{Method, Profile, Route, Settings};
+
+use super::action::{self, Terms};
+use super::shape::Shape;
+use super::{Kept, Prepared, Served, Service, lasting};
+
+/// Where every door of a service tells whether it can work: the original documents all of them.
+pub(super) const HEALTH: [&str; 3] = ["/health", "/health/test", "/api/v1/health"];
+
+/// Further paths that every door of a service has, whatever its profile says.
+const RESERVED: [&str; 8] = [
+    ultrakv_gateway_core::auth::login::PATH,
+    "/",
+    "/openapi.json",
+    "/docs",
+    "/docs/",
+    "/docs/{*rest}",
+    "/redoc",
+    "/api/v1/kv-cache/{*rest}",
+];
+
+/// Those of doors where webhooks are registered.
+const WEBHOOKS: [&str; 4] = [
+    "/webhooks",
+    "/webhooks/{webhook_id}",
+    "/api/v1/webhooks",
+    "/api/v1/webhooks/{webhook_id}",
+];
+
+/// What an expression may name beside the request and the result.
+const NAMES: [&str; 4] = ["id", "now", "language", "service"];
+
+/// Something in a profile that cannot be.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{file}:{line}: {reason}")]
+pub struct ProfileError {
+    /// The profile.
+    pub file: String,
+    /// The line of the route, from 1.
+    pub line: u64,
+    /// What is wrong.
+    pub reason: String,
+}
+
+/// A profile and its routes.
+type Understood = (Arc<Profile>, Vec<Arc<Prepared>>);
+
+/// Every service with a profile, by name.
+pub(super) fn all(settings: &Settings) -> Result<BTreeMap<String, Arc<Service>>, ProfileError> {
+    let mut understood: BTreeMap<&str, Understood> = BTreeMap::new();
+    for (name, service) in &settings.services {
+        let Some(profile) = &service.profile else {
+            continue;
+        };
+        let routes = profile.routes.iter().map(|route| {
+            let prepared = prepare(route).map_err(|reason| refusal(profile, route.line, reason))?;
+            Ok(Arc::new(prepared))
+        });
+        let routes = routes.collect::<Result<_, _>>()?;
+        understood.insert(name, (Arc::clone(profile), routes));
+    }
+    let mut services = BTreeMap::new();
+    for (name, (profile, routes)) in &understood {
+        let mut served = Vec::new();
+        for prefix in &profile.prefixes {
+            serve(prefix, profile, routes, &mut served);
+        }
+        for mount in &profile.mounts {
+            let Some((mounted, routes)) = understood.get(mount.service.as_str()) else {
+                let reason = format!("mounts `{}`, which has no profile", mount.service);
+                return Err(refusal(profile, 1, reason));
+            };
+            serve(&mount.prefix, mounted, routes, &mut served);
+        }
+        let service = Service {
+            name: lasting(name),
+            profile: Arc::clone(profile),
+            paths: paths(profile, &served)?,
+            served,
+        };
+        services.insert((*name).to_owned(), Arc::new(service));
+    }
+    Ok(services)
+}
+
+fn refusal(profile: &Profile, line: u64, reason: String) -> ProfileError {
+    ProfileError {
+        file: profile.file.clone(),
+        line,
+        reason,
+    }
+}
+
+/// Adds the routes of a service under a prefix.
+fn serve(prefix: &str, profile: &Arc<Profile>, routes: &[Arc<Prepared>], served: &mut Vec<Served>) {
+    for route in routes {
+        for path in &route.route.paths {
+            served.push(Served {
+                path: format!("{prefix}{path}"),
+                service: Arc::clone(profile),
+                route: Arc::clone(route),
+            });
+        }
+    }
+}
+
+/// Where each path leads. Refuses two routes that one request could mean: the doors' router would stop the process over them.
+fn paths(
+    profile: &Profile,
+    served: &[Served],
+) -> Result<matchit::Router<Vec<usize>>, ProfileError> {
+    let mut at: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    let mut seen: BTreeSet<(&str, Method)> = BTreeSet::new();
+    for (index, served) in served.iter().enumerate() {
+        if !seen.insert((&served.path, served.method())) {
+            let reason = format!("{} {} is there twice", served.method().name(), served.path);
+            return Err(refusal(profile, served.route.route.line, reason));
+        }
+        at.entry(&served.path).or_default().push(index);
+    }
+    let mut paths = matchit::Router::new();
+    let webhooks = profile.webhooks.then_some(WEBHOOKS);
+    let reserved = HEALTH.into_iter().chain(RESERVED);
+    for path in reserved.chain(webhooks.into_iter().flatten()) {
+        let inserted = paths.insert(path, Vec::new());
+        debug_assert!(inserted.is_ok(), "the door's own paths lie apart");
+    }
+    for (path, indices) in at {
+        let first = indices.first().and_then(|index| served.get(*index));
+        let line = first.map_or(0, |served| served.route.route.line);
+        paths.insert(path, indices).map_err(|error| {
+            let reason = format!("{path} cannot be served beside the other paths: {error}");
+            refusal(profile, line, reason)
+        })?;
+    }
+    Ok(paths)
+}
+
+/// Understands one route, or says what is wrong with it.
+fn prepare(route: &Route) -> Result<Prepared, String> {
+    let Some(action) = action::find(&route.action) else {
+        let known: Vec<&str> = action::names().collect();
+        let near = ultrakv_config::closest(&route.action, known.iter().copied());
+        let hint = near.map_or_else(
+            || format!("there are: {}", known.join(", ")),
+            |near| format!("did you mean `{near}`?"),
+        );
+        return Err(format!("there is no action `{}`; {hint}", route.action));
+    };
+    let fields = fields(route)?;
+    let terms = action.terms();
+    understands(&terms, &route.with)?;
+    let checked = action.check(&route.with);
+    checked.map_err(|reason| format!("with: {reason}"))?;
+    let asked = |name: &str| {
+        let (first, rest) = name.split_once('.').unwrap_or((name, ""));
+        let field = rest.split('.').next().unwrap_or_default();
+        NAMES.contains(&first)
+            || (first == "found" && route.find.is_some())
+            || (first == "request" && (field.is_empty() || fields.contains(field)))
+    };
+    let answered = |name: &str| {
+        let (first, rest) = name.split_once('.').unwrap_or((name, ""));
+        let field = rest.split('.').next().unwrap_or_default();
+        let told = field.is_empty() || terms.tells.is_empty() || terms.tells.contains(&field);
+        asked(name) || (first == "result" && told)
+    };
+    let answer = match &route.answer {
+        Value::Null => None,
+        answer => {
+            Some(Shape::new(answer, &answered).map_err(|reason| format!("answer: {reason}"))?)
+        }
+    };
+    let text = |text: &str, knows: &dyn Fn(&str) -> bool| Shape::new(&text.into(), knows);
+    let find = route.find.as_ref().map(|name| text(name, &asked));
+    let keep = route.keep.as_ref().map(|keep| {
+        let value = match &keep.value {
+            Value::Null => None,
+            value => Some(Shape::new(value, &answered)?),
+        };
+        let name = text(&keep.name, &answered)?;
+        Ok::<Kept, String>(Kept { name, value })
+    });
+    let first = route.paths.first().map_or("", String::as_str);
+    Ok(Prepared {
+        find: find
+            .transpose()
+            .map_err(|reason| format!("find: {reason}"))?,
+        keep: keep
+            .transpose()
+            .map_err(|reason| format!("keep: {reason}"))?,
+        with: Shape::new(&route.with, &asked).map_err(|reason| format!("with: {reason}"))?,
+        answer,
+        action,
+        name: lasting(&format!("{} {first}", route.method.name())),
+        route: route.clone(),
+    })
+}
+
+/// The names of everything that a request to this route may carry.
+fn fields(route: &Route) -> Result<BTreeSet<&str>, String> {
+    let mut parameters = route.paths.iter().map(|path| {
+        let names: BTreeSet<&str> = Route::parameters(path).collect();
+        names
+    });
+    let mut fields = parameters.next().unwrap_or_default();
+    if parameters.any(|other| other != fields) {
+        return Err("all paths of a route must have the same parameters".to_owned());
+    }
+    fields.extend(route.query.keys().map(String::as_str));
+    let body = route.body.iter().flat_map(|body| body.keys());
+    fields.extend(body.map(String::as_str));
+    Ok(fields)
+}
+
+/// Holds `with` to the words that the action knows.
+fn understands(terms: &Terms, with: &Value) -> Result<(), String> {
+    let given: Vec<&str> = match with {
+        Value::Null => Vec::new(),
+        Value::Object(with) => with.keys().map(String::as_str).collect(),
+        _ => return Err("`with` must be a mapping".to_owned()),
+    };
+    let known = || terms.needs.iter().chain(terms.takes).copied();
+    if let Some(missing) = terms.needs.iter().find(|name| !given.contains(name)) {
+        return Err(format!("with: the action needs `{missing}`"));
+    }
+    let Some(unknown) = given
+        .iter()
+        .find(|name| !known().any(|known| known == **name))
+    else {
+        return Ok(());
+    };
+    let hint = ultrakv_config::closest(unknown, known()).map_or_else(
+        || format!("it takes: {}", known().collect::<Vec<_>>().join(", ")),
+        |near| format!("did you mean `{near}`?"),
+    );
+    Err(format!(
+        "with: the action does not know `{unknown}`; {hint}"
+    ))
+}

@@ -1,0 +1,231 @@
+//! A task as it is kept: what is to be done, how far it is, what came of it. Pure: it must never know who keeps it.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use ultrakv_cluster::{Incarnation, NodeId};
+use ultrakv_gateway_core::edge::trace::OrderedBy;
+use ultrakv_gateway_core::problem::spanish;
+use ultrakv_services::analysis::Tongue;
+
+use super::id::TaskId;
+
+/// Where a task stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Status {
+    /// Nobody runs it yet.
+    Queued,
+    /// Somebody runs it.
+    Running,
+    /// It rests until it is told to go on.
+    Paused,
+    /// It ended well.
+    Completed,
+    /// It failed for good.
+    Failed,
+    /// It was cancelled.
+    Cancelled,
+}
+
+impl Status {
+    /// Its name.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Running => "running",
+            Self::Paused => "paused",
+            Self::Completed => "completed",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+
+    /// Whether nothing more will happen.
+    #[must_use]
+    pub const fn has_ended(self) -> bool {
+        matches!(self, Self::Completed | Self::Failed | Self::Cancelled)
+    }
+}
+
+/// Why a task failed, for programs and for people.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fault {
+    /// A stable name.
+    pub code: Cow<'static, str>,
+    /// What happened.
+    pub detail: String,
+    /// What to do about it.
+    pub hint: String,
+    /// Seconds after which whoever waits for the work may ask again, where that is known. A card has no use for it.
+    #[serde(skip)]
+    pub retry_after_s: Option<u32>,
+}
+
+impl Fault {
+    /// A fault with these words.
+    #[must_use]
+    pub fn new(code: &'static str, detail: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self {
+            code: Cow::Borrowed(code),
+            detail: detail.into(),
+            hint: hint.into(),
+            retry_after_s: None,
+        }
+    }
+
+    /// The same in the caller's language.
+    #[must_use]
+    pub(crate) fn said_in(mut self, tongue: Tongue) -> Self {
+        if tongue == Tongue::Spanish {
+            let words = [self.detail.as_str(), &self.hint];
+            let said = spanish::said(&self.code, words);
+            if let Some([detail, hint]) = said.or_else(|| spanish::said("task_failed", words)) {
+                (self.detail, self.hint) = (detail, hint);
+            }
+        }
+        self
+    }
+}
+
+/// Bytes beside a card: small text within it, anything else in pieces of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Parcel {
+    /// The text itself.
+    Text(String),
+    /// Entries of this stem, numbered from 0.
+    Pieces {
+        stem: String,
+        count: u32,
+        bytes: u64,
+    },
+}
+
+impl Parcel {
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            Self::Text(text) => u64::try_from(text.len()).unwrap_or(u64::MAX),
+            Self::Pieces { bytes, .. } => *bytes,
+        }
+    }
+}
+
+/// A file that a task made.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileCard {
+    /// A safe name: it names no folder, device or option.
+    pub name: String,
+    /// Its media type.
+    pub media_type: String,
+    pub(crate) parcel: Parcel,
+}
+
+impl FileCard {
+    /// Its size.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.parcel.bytes()
+    }
+}
+
+/// A task.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Card {
+    /// Its name.
+    pub id: TaskId,
+    /// The kind of work.
+    pub kind: String,
+    /// Where it stands.
+    pub status: Status,
+    /// How far it is, 0..1; 1 only when it is completed.
+    pub progress: f64,
+    /// 1 goes first, 5 last.
+    pub priority: u8,
+    /// The area of business it is for; may be empty.
+    pub area: String,
+    /// What lists show of it, as its maker wrote it.
+    pub about: Value,
+    /// When it was made, in Unix milliseconds, as all times here.
+    pub created_ms: u64,
+    /// When its present attempt began.
+    pub began_ms: Option<u64>,
+    /// When it ended.
+    pub ended_ms: Option<u64>,
+    /// Which attempt it is at; 0 before the first.
+    pub attempt: u32,
+    /// What came of it; null before.
+    pub result: Value,
+    /// The files that it made.
+    pub files: Vec<FileCard>,
+    /// Why it failed.
+    pub error: Option<Fault>,
+    /// Who runs it, or ran it last.
+    pub(crate) runner: Option<Incarnation>,
+    /// How many nodes were gone while they ran it.
+    pub(crate) deaths: u32,
+    /// Whether it must not be begun a second time.
+    pub(crate) is_once: bool,
+    pub(crate) input: Parcel,
+    /// What its present attempt, or the last, wants the next to know.
+    pub(crate) saved: Option<Parcel>,
+    #[serde(default)]
+    pub(crate) ordered_by: OrderedBy,
+}
+
+impl Card {
+    /// A task that waits for its first attempt.
+    pub(crate) fn new(kind: &str, input: String) -> Self {
+        Self {
+            id: TaskId::draw(),
+            kind: kind.to_owned(),
+            status: Status::Queued,
+            progress: 0.0,
+            priority: 3,
+            area: String::new(),
+            about: Value::Null,
+            created_ms: 0,
+            began_ms: None,
+            ended_ms: None,
+            attempt: 0,
+            result: Value::Null,
+            files: Vec::new(),
+            error: None,
+            runner: None,
+            deaths: 0,
+            is_once: false,
+            input: Parcel::Text(input),
+            saved: None,
+            ordered_by: OrderedBy::current(),
+        }
+    }
+
+    /// The node that runs it, or ran it last.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        self.runner.map(|life| life.node)
+    }
+
+    /// Milliseconds from its begin to its end.
+    #[must_use]
+    pub fn busy_ms(&self) -> Option<u64> {
+        Some(self.ended_ms?.saturating_sub(self.began_ms?))
+    }
+
+    /// What it takes in the store, nearly.
+    pub(crate) fn bytes(&self) -> u64 {
+        /// Names, numbers, and what an entry is charged besides its value.
+        const OVERHEAD_BYTES: u64 = 1024;
+        let result = u64::try_from(self.result.to_string().len()).unwrap_or(u64::MAX);
+        let parcels = self.parcels().map(Parcel::bytes).sum::<u64>();
+        OVERHEAD_BYTES + parcels + result
+    }
+
+    /// Everything beside it.
+    pub(crate) fn parcels(&self) -> impl Iterator<Item = &Parcel> {
+        let files = self.files.iter().map(|file| &file.parcel);
+        std::iter::once(&self.input).chain(&self.saved).chain(files)
+    }
+}

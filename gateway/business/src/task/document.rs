@@ -1,0 +1,350 @@
+//! Documents that the model writes: the service's own words first, so that all its prompts share a prefix, then what this one is about.
+//! The text is kept as it came, and beside it a file of the format asked for.
+//!
+//! Equal orders have equal prompts: what was written once is found in the cache, on any node. It must never know routes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_gateway_core::auth::{Caller, Payer};
+use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
+use ultrakv_gateway_inference::process::{
+    CacheControl, CacheUse, Door, KeepHints, Priority, ProcessError, ProcessEvent, ProcessOutcome,
+    ProcessRequest, Processor, Sampling,
+};
+use ultrakv_services::export::{
+    Document, DocumentType, ExportError, Format, SectionSource, Source, file_name, render,
+};
+
+use super::card::Fault;
+use super::work::{Done, Job, Made, Stop, Work};
+
+/// The kind of these tasks.
+pub const DOCUMENT: &str = "document";
+/// How long one document may take, waiting for a slot included.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(30 * 60);
+/// The first wait when every slot and every place in the queue is taken; each further one is twice as long.
+const BUSY_WAIT: Duration = Duration::from_millis(500);
+/// The longest of these waits.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(15);
+/// Characters of a document that its card tells.
+const EXCERPT_CHARACTERS: usize = 200;
+/// The part of a document's progress that is writing; the rest is its file.
+const WRITING_PART: f64 = 0.95;
+
+/// What shall be written.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Order {
+    /// What every prompt of the service begins with.
+    #[serde(default)]
+    pub system: Option<String>,
+    /// What this document is about.
+    pub prompt: String,
+    /// Its title.
+    pub title: String,
+    /// What it is written as.
+    #[serde(default = "markdown")]
+    pub format: Format,
+    /// What it is.
+    #[serde(default)]
+    pub document_type: Option<DocumentType>,
+    /// Its language as a tag.
+    #[serde(default)]
+    pub language: Option<String>,
+    /// Tokens to generate at most.
+    #[serde(default)]
+    pub max_length: Option<u32>,
+    /// 0 is greedy.
+    #[serde(default)]
+    pub temperature: Option<f64>,
+    /// 1 goes first, 5 last.
+    #[serde(default)]
+    pub priority: Option<u8>,
+    /// Whose quotas what is computed for it is taken out of.
+    #[serde(default)]
+    pub payer: Option<Payer>,
+}
+
+const fn markdown() -> Format {
+    Format::Markdown
+}
+
+/// A document that was written.
+#[derive(Clone, Debug)]
+pub struct Written {
+    /// The model's text.
+    pub text: String,
+    /// What is known of it.
+    pub facts: Value,
+    /// Its files: the text, and the format asked for where that is another.
+    pub files: Vec<Made>,
+}
+
+/// Writes documents.
+#[derive(Clone)]
+pub struct Writer {
+    processor: Processor,
+    clock: Clock,
+    /// Whether somebody waits at a door for what it writes.
+    is_awaited: bool,
+    /// Whether it is for its caller to wait until a quota has something again.
+    is_put_off: bool,
+}
+
+impl Writer {
+    /// One that asks the model through this path, for tasks: it takes its turn however long that lasts.
+    #[must_use]
+    pub const fn new(processor: Processor, clock: Clock) -> Self {
+        Self {
+            processor,
+            clock,
+            is_awaited: false,
+            is_put_off: false,
+        }
+    }
+
+    /// The same for somebody who waits at a door, and is told at once when that would be for too long.
+    #[must_use]
+    pub fn awaited(mut self) -> Self {
+        self.is_awaited = true;
+        self
+    }
+
+    /// Writes a document for a service. `progressed` is told how far it is, 0..1.
+    ///
+    /// # Errors
+    /// When the model or the format cannot take it, or time is up. A full queue is waited for, unless somebody waits at a door.
+    pub async fn write(
+        &self,
+        service: &str,
+        order: &Order,
+        deadline: Deadline,
+        progressed: impl Fn(f64) + Send + Sync,
+    ) -> Result<Written, Fault> {
+        let request = self.request(order).map_err(|error| fault(&error))?;
+        let caller = Caller::paid_by(service, order.payer.as_ref());
+        let mut wait = BUSY_WAIT;
+        let outcome = loop {
+            match self
+                .ask(&caller, request.clone(), deadline, &progressed)
+                .await
+            {
+                Ok(outcome) => break outcome,
+                Err(error) if self.is_awaited && error.is_sent_away() => return Err(fault(&error)),
+                Err(error @ ProcessError::QuotaUsedUp { .. }) if self.is_put_off => {
+                    return Err(fault(&error));
+                }
+                Err(error) if error.retry_after_s().is_some() => {
+                    let pause = match &error {
+                        // Until then nothing comes of asking.
+                        ProcessError::QuotaUsedUp { room_in } => wait.max(*room_in),
+                        _ => wait,
+                    };
+                    if self.clock.remaining(deadline) <= pause {
+                        return Err(fault(&error));
+                    }
+                    tokio::time::sleep(pause).await;
+                    wait = (wait * 2).min(BUSY_WAIT_MAX);
+                }
+                Err(error) => return Err(fault(&error)),
+            }
+        };
+        let text = outcome.answer.text.clone();
+        let mut facts = self.facts(order, &outcome);
+        let files = files(order, &text, self.clock.unix().seconds()).await?;
+        if let (Some(facts), Some(file)) = (facts.as_object_mut(), files.last()) {
+            facts.insert("file_name".to_owned(), json!(file.name));
+            facts.insert("size_bytes".to_owned(), json!(file.bytes.len()));
+        }
+        Ok(Written { text, facts, files })
+    }
+
+    async fn ask(
+        &self,
+        caller: &Caller,
+        request: ProcessRequest,
+        deadline: Deadline,
+        progressed: &(impl Fn(f64) + Send + Sync),
+    ) -> Result<ProcessOutcome, ProcessError> {
+        let most = request.sampling.tokens_max.unwrap_or(u32::MAX).max(1);
+        let mut stream = if self.is_awaited {
+            self.processor.open(caller, request, deadline).await?
+        } else {
+            let processor = &self.processor;
+            processor.open_unhurried(caller, request, deadline).await?
+        };
+        let mut pieces = 0_u32;
+        loop {
+            match stream.next().await? {
+                ProcessEvent::Delta(_) => {
+                    pieces = pieces.saturating_add(1);
+                    progressed(WRITING_PART * f64::from(pieces) / f64::from(most));
+                }
+                ProcessEvent::Done(outcome) => return Ok(outcome),
+            }
+        }
+    }
+
+    /// What becomes of a task that was not written. One whose orderer has used up a quota rests until there is something again, if that is
+    /// soon: it takes no place from those that can be paid for.
+    fn stop(&self, job: &Job, fault: Fault) -> Stop {
+        let pause = match fault.retry_after_s {
+            Some(seconds) if fault.code == "quota_used_up" => Duration::from_secs(seconds.into()),
+            _ => return fault.into(),
+        };
+        let now_ms = self.clock.unix().0;
+        let began_ms = job.card.began_ms.unwrap_or(now_ms);
+        let rested = Duration::from_millis(now_ms.saturating_sub(began_ms));
+        if rested.saturating_add(pause) < WRITTEN_WITHIN {
+            Stop::Later(pause)
+        } else {
+            fault.into()
+        }
+    }
+
+    fn request(&self, order: &Order) -> Result<ProcessRequest, ProcessError> {
+        let message = |role, content: &String| ChatMessage {
+            role,
+            content: content.clone(),
+            name: None,
+        };
+        let system = order.system.iter();
+        let mut messages: Vec<ChatMessage> = system
+            .map(|system| message(ChatRole::System, system))
+            .collect();
+        messages.push(message(ChatRole::User, &order.prompt));
+        let limits = self.processor.limits();
+        let most = order.max_length.unwrap_or(limits.max_length_default);
+        let priority = order.priority.map(u64::from);
+        Ok(ProcessRequest {
+            door: Door::Process,
+            prompt: self.processor.conversation(messages)?,
+            sampling: Sampling {
+                tokens_max: Some(most.clamp(1, limits.max_length_max)),
+                temperature: order.temperature.unwrap_or(0.7),
+                top_p: 1.0,
+                seed: None,
+                stop: Vec::new(),
+            },
+            session_id: None,
+            priority: priority.and_then(Priority::from_number).unwrap_or_default(),
+            cache_salt: None,
+            cache: CacheControl::Normal,
+            hints: KeepHints::default(),
+        })
+    }
+
+    fn facts(&self, order: &Order, outcome: &ProcessOutcome) -> Value {
+        let answer = &outcome.answer;
+        json!({
+            "title": order.title,
+            "format": order.format,
+            "document_type": order.document_type,
+            "language": order.language,
+            "word_count": answer.text.split_whitespace().count(),
+            "excerpt": answer.text.chars().take(EXCERPT_CHARACTERS).collect::<String>(),
+            "model": self.processor.model().name,
+            "cache_hit": outcome.cache == CacheUse::Response,
+            "cache": outcome.cache.name(),
+            "prompt_tokens": answer.prompt_tokens,
+            "completion_tokens": answer.completion_tokens,
+            "reused_tokens": outcome.reused_tokens,
+            "finish_reason": answer.finish.name(),
+        })
+    }
+}
+
+impl Work for Writer {
+    fn kind(&self) -> &'static str {
+        DOCUMENT
+    }
+
+    fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
+        let writer = Self {
+            is_put_off: true,
+            ..self.clone()
+        };
+        async move {
+            let order: Order = job.order()?;
+            let deadline = writer.clock.deadline(WRITTEN_WITHIN);
+            let progressed = |part| job.progressed(part);
+            let written = writer.write(&job.service, &order, deadline, progressed);
+            let written = written.await.map_err(|fault| writer.stop(&job, fault))?;
+            Ok(Done {
+                result: written.facts,
+                files: written.files,
+            })
+        }
+        .boxed()
+    }
+}
+
+/// The text as a file, and the format asked for where that is another.
+async fn files(order: &Order, text: &str, created_s: u64) -> Result<Vec<Made>, Fault> {
+    let mut files = vec![Made {
+        name: file_name(&order.title, Format::Markdown),
+        media_type: Format::Markdown.media_type().to_owned(),
+        bytes: Bytes::copy_from_slice(text.as_bytes()),
+    }];
+    if order.format != Format::Markdown {
+        let source = Source {
+            title: order.title.clone(),
+            sections: vec![SectionSource {
+                heading: String::new(),
+                content: text.to_owned(),
+            }],
+            document_type: order.document_type,
+            language: order.language.clone(),
+            created_s: Some(created_s),
+            ..Source::default()
+        };
+        let format = order.format;
+        files.push(off_thread(move || written_as(&source, format)).await?);
+    }
+    Ok(files)
+}
+
+/// Reads a document and writes it as a format.
+pub(crate) fn written_as(source: &Source, format: Format) -> Result<Made, ExportError> {
+    let file = render(&Document::read(source)?, format)?;
+    Ok(Made {
+        name: file.name,
+        media_type: file.media_type.to_owned(),
+        bytes: file.bytes.into(),
+    })
+}
+
+/// Computes something about documents on a thread that may block.
+pub(crate) async fn off_thread<T: Send + 'static>(
+    compute: impl FnOnce() -> Result<T, ExportError> + Send + 'static,
+) -> Result<T, Fault> {
+    match tokio::task::spawn_blocking(compute).await {
+        Ok(outcome) => {
+            outcome.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))
+        }
+        Err(panicked) => {
+            tracing::error!(%panicked, "computing a document panicked");
+            let hint = "try another format, and report this with the document";
+            Err(Fault::new(
+                "export_failed",
+                "the document could not be computed",
+                hint,
+            ))
+        }
+    }
+}
+
+fn fault(error: &ProcessError) -> Fault {
+    if let ProcessError::Model { reason } = error {
+        tracing::error!(%reason, "the model failed on a document");
+    }
+    Fault {
+        retry_after_s: error.retry_after_s(),
+        ..Fault::new(error.code(), error.to_string(), error.hint())
+    }
+}

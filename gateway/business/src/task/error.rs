@@ -1,0 +1,184 @@
+//! Why the task store refuses. Each reason has a stable code and a hint; how it looks to a caller of HTTP is decided here too, so that
+//! every door says it alike.
+
+use std::borrow::Cow;
+
+use axum::http::StatusCode;
+use ultrakv_cluster::{EntryError, UnknownService};
+use ultrakv_gateway_core::problem::Problem;
+
+use super::board::OPEN_MAX;
+use super::card::Fault;
+use super::records::PARCEL_BYTES_MAX;
+use crate::workflow::WORKFLOWS_MAX;
+
+/// Why something about a task was not done.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TaskError {
+    /// The service has as many open tasks as it may.
+    #[error("{OPEN_MAX} tasks of the service wait or run")]
+    Full,
+    /// There is no such task.
+    #[error("there is no such task")]
+    Missing,
+    /// There is such a task, but not this of it.
+    #[error("the task has no such file")]
+    FileMissing,
+    /// It has ended.
+    #[error("the task has ended")]
+    Over,
+    /// Tasks of this kind cannot rest.
+    #[error("a task of this kind cannot be paused")]
+    Unpausable,
+    /// It is not paused.
+    #[error("the task is not paused")]
+    NotPaused,
+    /// There is no such workflow.
+    #[error("there is no such workflow")]
+    WorkflowMissing,
+    /// The service keeps as many workflows as it may.
+    #[error("the service keeps {WORKFLOWS_MAX} workflows")]
+    ShelfFull,
+    /// Something is larger than a task may hold.
+    #[error("a task holds at most {PARCEL_BYTES_MAX} bytes in one piece")]
+    TooLarge,
+    /// Too many change the same at once.
+    #[error("too many tasks change at the same time")]
+    Contended,
+    /// What is stored is not what was written, or is of another version of this program.
+    #[error("what is stored of the task cannot be read")]
+    Unreadable,
+    /// The cluster does not know the service.
+    #[error(transparent)]
+    Service(#[from] UnknownService),
+    /// The cluster did not answer for its entries.
+    #[error(transparent)]
+    Entry(#[from] EntryError),
+}
+
+impl TaskError {
+    /// A stable name for programs.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Full => "tasks_full",
+            Self::Missing => "task_unknown",
+            Self::FileMissing => "task_file_unknown",
+            Self::Over => "task_over",
+            Self::Unpausable => "task_unpausable",
+            Self::NotPaused => "task_not_paused",
+            Self::WorkflowMissing => "workflow_unknown",
+            Self::ShelfFull => "workflows_full",
+            Self::TooLarge => "task_too_large",
+            Self::Contended => "tasks_contended",
+            Self::Unreadable => "task_unreadable",
+            Self::Service(error) => error.code(),
+            Self::Entry(error) => error.code(),
+        }
+    }
+
+    /// What to do about it.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Full => "wait for one to end, or cancel one",
+            Self::Missing => {
+                "it was never made, was deleted, or ended long ago; the service's list shows those there are"
+            }
+            Self::FileMissing => {
+                "it has not ended yet, or made no such file; its status tells its files"
+            }
+            Self::Over => "nothing more will happen to it; make a new one",
+            Self::Unpausable => "cancel it, or let it end; workflows can be paused",
+            Self::NotPaused => "pause it first",
+            Self::WorkflowMissing => "the service's list shows those there are",
+            Self::ShelfFull => "delete one that is no longer used",
+            Self::TooLarge => "split the work into smaller tasks",
+            Self::Contended => "retry after the time in Retry-After",
+            Self::Unreadable => "have all nodes run one version; if they do, report this",
+            Self::Service(error) => error.hint(),
+            Self::Entry(error) => error.hint(),
+        }
+    }
+}
+
+impl From<TaskError> for Problem {
+    fn from(error: TaskError) -> Self {
+        let status = match &error {
+            TaskError::Service(error) => return Self::from(error.clone()),
+            TaskError::Entry(error) => return Self::from(*error),
+            TaskError::Full => StatusCode::TOO_MANY_REQUESTS,
+            TaskError::Missing | TaskError::FileMissing | TaskError::WorkflowMissing => {
+                StatusCode::NOT_FOUND
+            }
+            TaskError::Over
+            | TaskError::Unpausable
+            | TaskError::NotPaused
+            | TaskError::ShelfFull => StatusCode::CONFLICT,
+            TaskError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            TaskError::Contended => StatusCode::SERVICE_UNAVAILABLE,
+            TaskError::Unreadable => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        let problem = Self::new(status, error.code(), error.to_string()).hint(error.hint());
+        match error {
+            TaskError::Full => problem.retry_after(5),
+            TaskError::Contended => problem.retry_after(1),
+            _ => problem,
+        }
+    }
+}
+
+impl From<Fault> for Problem {
+    /// A fault as whoever waits for the work is told it.
+    fn from(fault: Fault) -> Self {
+        let status = match &*fault.code {
+            "busy" | "queue_too_long" | "quota_used_up" => StatusCode::TOO_MANY_REQUESTS,
+            "deadline" => StatusCode::GATEWAY_TIMEOUT,
+            "stopped" | "deadline_unreachable" => StatusCode::SERVICE_UNAVAILABLE,
+            "computation_lost" | "generation_failed" | "export_failed" | "task_broke_off" => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+            // Whatever else is refused is refused for what was asked.
+            _ => StatusCode::BAD_REQUEST,
+        };
+        let code = match fault.code {
+            Cow::Borrowed(code) => code,
+            // Read from a card: only its own text has the name.
+            Cow::Owned(_) => "task_failed",
+        };
+        let problem = Self::new(status, code, fault.detail).hint(fault.hint);
+        match status {
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
+                problem.retry_after(fault.retry_after_s.unwrap_or(1))
+            }
+            _ => problem,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::header;
+    use axum::response::IntoResponse;
+
+    use super::*;
+
+    #[test]
+    fn whoever_waits_at_a_door_is_told_when_to_come_back() {
+        let check = |code: &'static str, retry_after_s, status: u16, told: Option<&str>| {
+            let fault = Fault {
+                retry_after_s,
+                ..Fault::new(code, "what happened", "what to do")
+            };
+            let problem = Problem::from(fault);
+            assert_eq!((problem.status().as_u16(), problem.code()), (status, code));
+            let answer = problem.into_response();
+            let after = answer.headers().get(header::RETRY_AFTER);
+            assert_eq!(after.and_then(|after| after.to_str().ok()), told, "{code}");
+        };
+        check("queue_too_long", Some(7), 429, Some("7"));
+        check("deadline_unreachable", Some(2), 503, Some("2"));
+        check("busy", None, 429, Some("1"));
+        check("generation_failed", None, 500, None);
+    }
+}

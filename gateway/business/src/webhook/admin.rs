@@ -1,0 +1,58 @@
+//! Who is told of tasks, and what became of the messages, for operators. It must never know how they are sent.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use serde::Serialize;
+use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::problem::Problem;
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::BusinessState;
+use crate::webhook::routes::RemovedAnswer;
+use crate::webhook::{WebhookReport, subscribe};
+
+/// The routes of this family.
+pub fn router() -> OpenApiRouter<BusinessState> {
+    OpenApiRouter::new()
+        .routes(routes!(webhooks))
+        .routes(routes!(remove))
+}
+
+/// Messages about ended tasks.
+#[derive(Debug, Serialize, ToSchema)]
+struct WebhooksAnswer {
+    /// One for each service whose tasks somebody is told of.
+    services: Vec<WebhookReport>,
+}
+
+/// Who is told of ended tasks in the whole cluster, and what became of the messages: the newest 50 of each service, and how many there were.
+#[utoipa::path(get, path = "/v1/webhooks", tag = "node",
+    responses((status = 200, description = "Every service that has a webhook.", body = WebhooksAnswer)))]
+async fn webhooks(
+    State(state): State<BusinessState>,
+    _caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+) -> Result<Json<WebhooksAnswer>, Problem> {
+    let services = match &state.webhooks {
+        Some(webhooks) => webhooks.reports(deadline).await?,
+        None => Vec::new(),
+    };
+    Ok(Json(WebhooksAnswer { services }))
+}
+
+/// Removes a webhook that a caller registered, whoever that was. Messages that still wait for it are not sent.
+#[utoipa::path(delete, path = "/v1/webhooks/{webhook_id}", tag = "node",
+    params(("webhook_id" = String, Path, description = "Its name, as `registered` has it.")),
+    responses((status = 200, description = "It is told of nothing any more.", body = RemovedAnswer)))]
+async fn remove(
+    State(state): State<BusinessState>,
+    caller: Caller,
+    Path(webhook_id): Path<String>,
+    AnswerBy(deadline): AnswerBy,
+) -> Result<Json<RemovedAnswer>, Problem> {
+    subscribe::remove(&state, (&caller, None), &webhook_id, deadline).await?;
+    Ok(Json(RemovedAnswer { webhook_id }))
+}

@@ -1,0 +1,314 @@
+//! Brings one message to its target, however often that takes. Between two attempts the message lies on its board and takes no place from
+//! others. It must never know what the message says.
+
+use std::time::Duration;
+
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use ultrakv_actors::Entropy;
+use ultrakv_actors::clock::Clock;
+use ultrakv_gateway_core::auth::{Access, Verb};
+use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Secrets, Target};
+use ultrakv_gateway_core::problem::Problem;
+
+use super::registry::Registry;
+use crate::task::{Done, Fault, Job, Stop, TaskError, TaskId, Work};
+
+/// The kind of these tasks.
+pub(super) const DELIVERY: &str = "delivery";
+
+/// How often a message is sent before it is given up. With the pauses between, that is after an hour.
+const ATTEMPTS_MAX: u32 = 20;
+/// The first pause; each further one is twice as long.
+const PAUSE_MS_MIN: u64 = 1_000;
+/// The longest: how late a receiver that came back may hear of what it missed.
+const PAUSE_MS_MAX: u64 = 300_000;
+/// How long a receiver may take: it has only to take note of the message.
+const TAKEN_WITHIN: Duration = Duration::from_secs(30);
+
+/// Whom a message is for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Recipient {
+    /// The target of that name in the settings.
+    Target(String),
+    /// The registered webhook of that name.
+    Webhook(TaskId),
+}
+
+/// A message and whom it is for.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Order {
+    #[serde(flatten)]
+    pub(super) to: Recipient,
+    /// JSON, sent byte for byte as it was signed.
+    pub(super) body: String,
+}
+
+/// What came of a message so far: for whoever goes on with it, and for operators.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tried {
+    /// How often it was sent in vain.
+    pub(super) attempts: u32,
+    /// When it is sent again, in Unix milliseconds: for reports.
+    pub(super) next_ms: Option<u64>,
+    /// Why it was not taken the last time.
+    pub(super) last_error: Option<String>,
+}
+
+/// Why a message was not taken.
+struct Refused {
+    fault: Fault,
+    may_retry: bool,
+    /// How long the receiver asks to be left alone.
+    pause: Duration,
+}
+
+/// Brings messages.
+#[derive(Clone)]
+pub(super) struct Courier {
+    outbound: Outbound,
+    access: Access,
+    registry: Registry,
+    clock: Clock,
+    entropy: Entropy,
+}
+
+impl Tried {
+    /// As it was saved; nothing where another version wrote it.
+    pub(super) fn read(saved: Option<&[u8]>) -> Self {
+        let saved = saved.and_then(|saved| serde_json::from_slice(saved).ok());
+        saved.unwrap_or_default()
+    }
+}
+
+impl Courier {
+    pub(super) fn new(
+        (outbound, access): (Outbound, Access),
+        registry: Registry,
+        (clock, entropy): (Clock, Entropy),
+    ) -> Self {
+        Self {
+            outbound,
+            access,
+            registry,
+            clock,
+            entropy,
+        }
+    }
+
+    async fn bring(&self, job: &Job) -> Result<Done, Stop> {
+        let order: Order = job.order()?;
+        let refused = match self.send(&order, job).await {
+            Ok(status) => {
+                let result = json!({ "status": status.as_u16() });
+                let files = Vec::new();
+                return Ok(Done { result, files });
+            }
+            Err(refused) => refused,
+        };
+        let mut tried = Tried::read(job.saved.as_deref());
+        tried.attempts += 1;
+        tried.last_error = Some(refused.fault.detail.clone());
+        let is_over = !refused.may_retry || tried.attempts >= ATTEMPTS_MAX;
+        let pause = pause(tried.attempts, &self.entropy).max(refused.pause);
+        let pause = pause.min(Duration::from_millis(PAUSE_MS_MAX));
+        let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(PAUSE_MS_MAX);
+        tried.next_ms = (!is_over).then(|| self.clock.unix().0.saturating_add(pause_ms));
+        let state = serde_json::to_vec(&tried).unwrap_or_default();
+        job.save(state.into()).await?;
+        Err(if is_over {
+            refused.fault.into()
+        } else {
+            Stop::Later(pause)
+        })
+    }
+
+    async fn send(&self, order: &Order, job: &Job) -> Result<StatusCode, Refused> {
+        let (target, call) = match &order.to {
+            Recipient::Target(name) => {
+                let target = self.outbound.target(name).map_err(unsent)?;
+                (target.clone(), self.post(""))
+            }
+            Recipient::Webhook(id) => self.registered(&job.service, *id).await?,
+        };
+        let json = HeaderValue::from_static("application/json");
+        let call = call
+            .message(job.card.id.to_string())
+            .header(header::CONTENT_TYPE, json)
+            .body(order.body.clone());
+        let reply = target.call_once(&call).await.map_err(unsent)?;
+        let status = reply.status;
+        if status.is_success() {
+            return Ok(status);
+        }
+        let detail = format!("`{}` answered {status}", target.name());
+        let hint = "see the log of the server that was told; it has to answer 2xx";
+        Err(Refused {
+            fault: Fault::new("webhook_refused", detail, hint),
+            may_retry: is_passing(status),
+            pause: reply.retry_after().unwrap_or_default(),
+        })
+    }
+
+    /// The server of a registered webhook, and a call of its URL. Both are looked up for each attempt, so that nothing more is told to a webhook
+    /// that was removed, or whose maker's proof is good no longer, nor to a server that is no longer configured. It has a circuit of its own, so
+    /// that no caller's URL can close the server to the operator's messages.
+    async fn registered(&self, service: &str, id: TaskId) -> Result<(Target, Call), Refused> {
+        let by = self.clock.deadline(TAKEN_WITHIN);
+        let all = self.registry.of(service, by).await.map_err(unread)?;
+        let found = all.into_iter().find(|registered| registered.id == id);
+        let secrets = found
+            .as_ref()
+            .and_then(|found| Secrets::of_caller(&found.secret));
+        let (Some(found), Some(secrets)) = (found, secrets) else {
+            let hint = "register it again to be told of what happens from then on";
+            return Err(Refused {
+                fault: Fault::new("webhook_removed", "the webhook was removed", hint),
+                may_retry: false,
+                pause: Duration::ZERO,
+            });
+        };
+        let may = self.access.check_again(&found.proof, service, Verb::Write);
+        may.map_err(|problem| disowned(&problem))?;
+        let (target, place) = self.outbound.locate(&found.url).map_err(unsent)?;
+        let target = target.apart(&id.to_string());
+        Ok((target, self.post(&place).signed_with(secrets)))
+    }
+
+    fn post(&self, path: &str) -> Call {
+        Call::new(Method::POST, path, self.clock.deadline(TAKEN_WITHIN))
+    }
+}
+
+/// The pause after so many attempts: half of it grows, half of it is chance.
+fn pause(attempts: u32, entropy: &Entropy) -> Duration {
+    let doubled = 1_u64
+        .checked_shl(attempts.saturating_sub(1))
+        .unwrap_or(u64::MAX);
+    let whole = PAUSE_MS_MIN.saturating_mul(doubled).min(PAUSE_MS_MAX);
+    let chance = entropy.draw().map_or(0, u64::from_le_bytes);
+    Duration::from_millis(whole / 2 + chance % (whole / 2 + 1))
+}
+
+impl Work for Courier {
+    fn kind(&self) -> &'static str {
+        DELIVERY
+    }
+
+    fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
+        let courier = self.clone();
+        async move { courier.bring(&job).await }.boxed()
+    }
+}
+
+/// What is wrong with the message stays wrong; a server that is away, busy, moving or locked may be mended.
+fn is_passing(status: StatusCode) -> bool {
+    status.is_server_error() || matches!(status.as_u16(), 401 | 403 | 404 | 408 | 409 | 425 | 429)
+}
+
+fn unsent(error: OutboundError) -> Refused {
+    let may_retry = !matches!(
+        error,
+        OutboundError::UnknownTarget { .. }
+            | OutboundError::NotConfigured
+            | OutboundError::Outside { .. }
+    );
+    Refused {
+        fault: Fault::new(error.code(), error.to_string(), error.hint()),
+        may_retry,
+        pause: Duration::ZERO,
+    }
+}
+
+/// Whoever registered the webhook could not do so now.
+fn disowned(problem: &Problem) -> Refused {
+    let detail = format!(
+        "who registered the webhook is refused: {}",
+        problem.detail()
+    );
+    let hint = "remove it, or register it again with a proof that is good";
+    Refused {
+        fault: Fault::new(problem.code(), detail, hint),
+        // Nobody can say whether the proof is good.
+        may_retry: problem.status().is_server_error(),
+        pause: Duration::ZERO,
+    }
+}
+
+/// The cluster does not say now who is to be told.
+fn unread(error: TaskError) -> Refused {
+    Refused {
+        fault: Fault::new(error.code(), error.to_string(), error.hint()),
+        may_retry: true,
+        pause: Duration::ZERO,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_sent_for_an_hour_with_pauses_that_grow_and_differ() {
+        let entropy = Entropy::seeded(7);
+        let (mut longest, mut differ) = (Duration::ZERO, 0);
+        for attempts in 1..ATTEMPTS_MAX {
+            let whole = Duration::from_millis(PAUSE_MS_MAX.min(PAUSE_MS_MIN << (attempts - 1)));
+            let pauses = [pause(attempts, &entropy), pause(attempts, &entropy)];
+            for pause in pauses {
+                assert!(
+                    (whole / 2..=whole).contains(&pause),
+                    "{attempts}: {pause:?}"
+                );
+            }
+            differ += u32::from(pauses[0] != pauses[1]);
+            longest += whole;
+        }
+        assert!(differ > ATTEMPTS_MAX / 2, "{differ}");
+        let hour = Duration::from_secs(3_600);
+        assert!((hour / 2..=hour).contains(&longest), "{longest:?}");
+    }
+
+    #[test]
+    fn an_order_names_one_recipient_and_is_read_as_it_was_written() {
+        let check = |written: &str, is_registered: bool| {
+            let order: Order = serde_json::from_str(written).expect("an order");
+            assert_eq!(matches!(order.to, Recipient::Webhook(_)), is_registered);
+            assert_eq!(serde_json::to_string(&order).expect("plain data"), written);
+        };
+        check(r#"{"target":"hooks","body":"{}"}"#, false);
+        let id = TaskId::draw();
+        check(&format!(r#"{{"webhook":"{id}","body":"{{}}"}}"#), true);
+    }
+
+    #[test]
+    fn only_what_may_be_mended_is_sent_again() {
+        let check = |status: u16, again: bool| {
+            let status = StatusCode::from_u16(status).expect("a status");
+            assert_eq!(is_passing(status), again, "{status}");
+        };
+        for status in [401, 404, 429, 500, 503] {
+            check(status, true);
+        }
+        for status in [301, 400, 410, 413, 422] {
+            check(status, false);
+        }
+    }
+
+    #[test]
+    fn what_another_version_saved_is_no_reason_to_fail() {
+        assert_eq!(Tried::read(None), Tried::default());
+        assert_eq!(Tried::read(Some(b"{\"sent\": 3}")), Tried::default());
+        let tried = Tried {
+            attempts: 3,
+            next_ms: Some(7),
+            last_error: Some("`hooks` answered 500".to_owned()),
+        };
+        let saved = serde_json::to_vec(&tried).expect("plain data");
+        assert_eq!(Tried::read(Some(&saved)), tried);
+    }
+}

@@ -1,0 +1,136 @@
+//! Whom callers want told of a service's tasks: one record a service, so that whoever tells of an end reads once. It must never know who may
+//! ask for it.
+//!
+//! The records lie beside those of the deliveries: kept entries under a salt that no caller can send, so that no door shows a secret.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_cluster::ClusterHandle;
+use ultrakv_gateway_core::auth::Proof;
+use utoipa::ToSchema;
+
+use super::STORE;
+use crate::task::{Place, Records, Status, TaskError, TaskId, Turn};
+
+/// Most webhooks that one service's tasks are told to: each end costs a few writes for each.
+pub(super) const REGISTERED_MAX: usize = 8;
+
+/// How a task ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub(crate) enum TaskEvent {
+    /// Well.
+    #[serde(rename = "task.completed")]
+    Completed,
+    /// With an error.
+    #[serde(rename = "task.failed")]
+    Failed,
+    /// Before its time, because somebody wanted it.
+    #[serde(rename = "task.cancelled")]
+    Cancelled,
+}
+
+/// A webhook as it is kept. It cannot be printed: nothing shows its secret.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Registered {
+    pub(super) id: TaskId,
+    /// The service whose caller asked for it.
+    pub(super) owner: String,
+    /// That caller.
+    pub(super) by: String,
+    /// What it proved itself by: the webhook is good as long as that is.
+    pub(super) proof: Proof,
+    pub(super) url: String,
+    pub(super) events: BTreeSet<TaskEvent>,
+    pub(super) secret: String,
+    pub(super) created_ms: u64,
+}
+
+/// The webhooks of all services. Cheap to clone; clones share.
+#[derive(Clone)]
+pub(super) struct Registry {
+    records: Arc<Records>,
+}
+
+impl TaskEvent {
+    /// What the end of a task in this state is.
+    pub(super) const fn of(status: Status) -> Self {
+        match status {
+            Status::Completed => Self::Completed,
+            Status::Cancelled => Self::Cancelled,
+            _ => Self::Failed,
+        }
+    }
+}
+
+impl Registry {
+    pub(super) fn new(cluster: &ClusterHandle, clock: &Clock) -> Self {
+        let records = Records::new(cluster.clone(), STORE, clock.clone());
+        Self {
+            records: Arc::new(records),
+        }
+    }
+
+    /// Those that are told of a service's tasks.
+    pub(super) async fn of(
+        &self,
+        service: &str,
+        deadline: Deadline,
+    ) -> Result<Vec<Registered>, TaskError> {
+        let found = self.records.read(place(service), deadline).await?;
+        Ok(found.unwrap_or_default())
+    }
+
+    /// Adds one; whether there was room for it.
+    pub(super) async fn add(
+        &self,
+        service: &str,
+        new: &Registered,
+        deadline: Deadline,
+    ) -> Result<bool, TaskError> {
+        let add = |found: Option<Vec<Registered>>| {
+            let mut all = found.unwrap_or_default();
+            if all.iter().any(|known| known.id == new.id) {
+                return Turn::Leave(true);
+            }
+            if all.len() >= REGISTERED_MAX {
+                return Turn::Leave(false);
+            }
+            all.push(new.clone());
+            Turn::Write(all, true)
+        };
+        self.records.change(place(service), deadline, add).await
+    }
+
+    /// Takes one out, where an owner is named only if it is that service's; whether it was there.
+    pub(super) async fn remove(
+        &self,
+        service: &str,
+        (owner, id): (Option<&str>, TaskId),
+        deadline: Deadline,
+    ) -> Result<bool, TaskError> {
+        let mut was_there = false;
+        let remove = |found: Option<Vec<Registered>>| {
+            let mut all = found.unwrap_or_default();
+            let before = all.len();
+            all.retain(|known| known.id != id || owner.is_some_and(|owner| known.owner != owner));
+            if all.len() < before {
+                was_there = true;
+                return Turn::Write(all, true);
+            }
+            // Asked again: nobody heard whether this very call had taken it out.
+            Turn::Leave(was_there)
+        };
+        self.records.change(place(service), deadline, remove).await
+    }
+}
+
+const fn place(service: &str) -> Place<'_> {
+    Place {
+        service,
+        name: "registered",
+        ttl_ms: None,
+    }
+}

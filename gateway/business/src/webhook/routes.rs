@@ -1,0 +1,87 @@
+//! Webhooks as callers register them: who is to be told when tasks end. It must never know how anybody is told.
+
+use axum::Json as Answer;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use serde::Serialize;
+use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::extract::Json;
+use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::problem::Problem;
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::BusinessState;
+use crate::webhook::subscribe;
+use crate::webhook::subscribe::{WebhookAnswer, WebhookBody};
+
+/// The routes of this family.
+pub fn router() -> OpenApiRouter<BusinessState> {
+    OpenApiRouter::new()
+        .routes(routes!(list_webhooks, register_webhook))
+        .routes(routes!(remove_webhook))
+}
+
+/// The webhooks of a service.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct RegisteredAnswer {
+    /// The oldest first.
+    webhooks: Vec<WebhookAnswer>,
+}
+
+/// What is told of nothing any more.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct RemovedAnswer {
+    /// The name that it had.
+    pub(crate) webhook_id: String,
+}
+
+/// The webhooks that were registered for the caller's service, without their secrets.
+#[utoipa::path(get, path = "/api/v1/webhooks", tag = "webhooks",
+    responses((status = 200, description = "Every one of them.", body = RegisteredAnswer)))]
+pub(crate) async fn list_webhooks(
+    State(state): State<BusinessState>,
+    caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+) -> Result<Answer<RegisteredAnswer>, Problem> {
+    let webhooks = subscribe::list(&state, &caller, deadline).await?;
+    Ok(Answer(RegisteredAnswer { webhooks }))
+}
+
+/// Has a URL told of tasks that end: those of the caller's service, and of the services whose routes its door has too.
+#[utoipa::path(post, path = "/api/v1/webhooks", tag = "webhooks",
+    request_body = WebhookBody,
+    responses(
+        (status = 201, description = "It is told from now on.", body = WebhookAnswer),
+        (status = 409, description = "There are as many as may be, or no tasks to tell of.",
+            content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+pub(crate) async fn register_webhook(
+    State(state): State<BusinessState>,
+    caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    Json(body): Json<WebhookBody>,
+) -> Result<(StatusCode, Answer<WebhookAnswer>), Problem> {
+    let registered = subscribe::register(&state, &caller, body, deadline).await?;
+    Ok((StatusCode::CREATED, Answer(registered)))
+}
+
+/// Removes a webhook. Messages that still wait for it are not sent.
+#[utoipa::path(delete, path = "/api/v1/webhooks/{webhook_id}", tag = "webhooks",
+    params(("webhook_id" = String, Path, description = "Its name, as it was told when it was registered.")),
+    responses(
+        (status = 200, description = "It is told of nothing any more.", body = RemovedAnswer),
+        (status = 404, description = "The service has no such webhook.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+pub(crate) async fn remove_webhook(
+    State(state): State<BusinessState>,
+    caller: Caller,
+    Path(webhook_id): Path<String>,
+    AnswerBy(deadline): AnswerBy,
+) -> Result<Answer<RemovedAnswer>, Problem> {
+    let whose = (&caller, Some(caller.service.as_str()));
+    subscribe::remove(&state, whose, &webhook_id, deadline).await?;
+    Ok(Answer(RemovedAnswer { webhook_id }))
+}

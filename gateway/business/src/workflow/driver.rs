@@ -1,0 +1,338 @@
+//! Drives one run of a workflow from turn to turn. It must never know what a step does.
+//!
+//! The run is saved after every event and before the steps that follow from it begin: whoever goes on after a death knows every step that
+//! may have been done.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinError, JoinSet, spawn_blocking};
+use ultrakv_actors::clock::{Clock, Now};
+use ultrakv_gateway_core::auth::Payer;
+use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
+
+use super::outbound::Refused;
+use super::step::{Around, Steps, may_repeat};
+use crate::task::{Done, Fault, Job, Stop, TaskError, Work};
+
+/// The kind of these tasks.
+pub const WORKFLOW: &str = "workflow";
+/// The longest sleep between two turns; waking earlier than needed changes nothing.
+const SLEEP_MAX: Duration = Duration::from_secs(3600);
+
+/// What shall run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Order {
+    /// The workflow, checked.
+    pub workflow: Workflow,
+    /// What stands over its variables.
+    #[serde(default)]
+    pub inputs: Map<String, Value>,
+    /// What every document's prompt begins with.
+    #[serde(default)]
+    pub system: Option<String>,
+    /// Whether agents answer in Spanish.
+    #[serde(default)]
+    pub in_spanish: bool,
+    /// Whose quotas what is computed for it is taken out of.
+    #[serde(default)]
+    pub payer: Option<Payer>,
+}
+
+/// Runs workflows.
+#[derive(Clone)]
+pub struct Workflows {
+    steps: Steps,
+    clock: Clock,
+    /// Callers write the expressions, and a turn may take seconds: all runs together get one thread, beside those that answer requests.
+    thread: Arc<Semaphore>,
+}
+
+impl Workflows {
+    /// One whose steps are done in this way.
+    #[must_use]
+    pub fn new(steps: Steps, clock: Clock) -> Self {
+        Self {
+            steps,
+            clock,
+            thread: Arc::new(Semaphore::new(1)),
+        }
+    }
+}
+
+impl Work for Workflows {
+    fn kind(&self) -> &'static str {
+        WORKFLOW
+    }
+
+    fn can_rest(&self) -> bool {
+        true
+    }
+
+    fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
+        let workflows = self.clone();
+        async move { Driver::new(job, workflows)?.drive().await }.boxed()
+    }
+}
+
+/// A run as it was saved.
+///
+/// # Errors
+/// When it was written by another version.
+pub fn run_of(saved: &[u8]) -> Result<Run, TaskError> {
+    serde_json::from_slice(saved).map_err(|error| {
+        tracing::error!(%error, "a run of a workflow cannot be read");
+        TaskError::Unreadable
+    })
+}
+
+/// A step's attempt and how it ended.
+type Finished = (u64, Result<Value, Refused>);
+
+struct Driver {
+    job: Job,
+    steps: Steps,
+    around: Around,
+    run: Run,
+    /// What begins it, or has it go on.
+    first: Vec<Event>,
+    at_work: JoinSet<Finished>,
+    attempts: BTreeMap<u64, AbortHandle>,
+    clock: Clock,
+    thread: Arc<Semaphore>,
+    began: (Now, u64),
+}
+
+impl Driver {
+    fn new(job: Job, workflows: Workflows) -> Result<Self, Stop> {
+        let Workflows {
+            steps,
+            clock,
+            thread,
+        } = workflows;
+        let order: Order = job.order()?;
+        let (run, first) = match &job.saved {
+            None => {
+                let run = Run::new(order.workflow, order.inputs);
+                let run =
+                    run.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
+                (run, vec![Event::Begin])
+            }
+            Some(saved) => {
+                let run = run_of(saved);
+                let run =
+                    run.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
+                let first = adoption(&run);
+                (run, first)
+            }
+        };
+        Ok(Self {
+            around: Around {
+                service: job.service.clone(),
+                task: job.card.id,
+                runs: 0,
+                system: order.system,
+                in_spanish: order.in_spanish,
+                payer: order.payer,
+                area: job.card.area.clone(),
+                tasks: job.tasks.clone(),
+            },
+            began: (clock.now(), clock.unix().0),
+            job,
+            steps,
+            run,
+            first,
+            at_work: JoinSet::new(),
+            attempts: BTreeMap::new(),
+            clock,
+            thread,
+        })
+    }
+
+    /// Wall-clock time that does not jump while this attempt lasts.
+    fn now_ms(&self) -> u64 {
+        let (now, unix_ms) = self.began;
+        unix_ms.saturating_add(self.clock.now().since_ms(now))
+    }
+
+    async fn drive(mut self) -> Result<Done, Stop> {
+        let first = std::mem::take(&mut self.first);
+        self.turn(first).await?;
+        loop {
+            match self.run.status() {
+                Status::Completed => {
+                    let steps = self.run.records().len();
+                    return Ok(Done {
+                        result: json!({ "steps": steps }),
+                        files: Vec::new(),
+                    });
+                }
+                Status::Failed | Status::Cancelled => return Err(self.failure()),
+                Status::Paused if self.attempts.is_empty() => return Err(Stop::Rests),
+                _ => {}
+            }
+            let event = self.next().await;
+            self.turn(vec![event]).await?;
+        }
+    }
+
+    /// Takes events, saves the run, and begins what follows.
+    async fn turn(&mut self, events: Vec<Event>) -> Result<(), Stop> {
+        let effects = self.handle(events).await?;
+        self.job.progressed(self.run.progress());
+        let state = serde_json::to_vec(&self.run).map_err(|error| {
+            Fault::new(
+                "workflow_unwritable",
+                error.to_string(),
+                "report this with the workflow",
+            )
+        })?;
+        self.job.save(state.into()).await?;
+        for effect in effects {
+            match effect {
+                Effect::Start(start) => self.begin(*start),
+                Effect::Stop { ticket } => {
+                    if let Some(attempt) = self.attempts.remove(&ticket) {
+                        attempt.abort();
+                    }
+                }
+                Effect::Ended { .. } => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// What follows from events.
+    async fn handle(&mut self, events: Vec<Event>) -> Result<Vec<Effect>, Stop> {
+        let thread = Arc::clone(&self.thread).acquire_owned().await;
+        let (mut run, now_ms) = (self.run.clone(), self.now_ms());
+        let handled = spawn_blocking(move || {
+            let effects = events.into_iter().map(|event| run.handle(event, now_ms));
+            let effects = effects.flatten().collect();
+            drop(thread);
+            (run, effects)
+        });
+        let (run, effects) = match handled.await.map_err(JoinError::try_into_panic) {
+            Ok(handled) => handled,
+            // It fails the task, as any panic of its work does.
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            Err(Err(_runtime_stops)) => return Err(Stop::Lost),
+        };
+        self.run = run;
+        Ok(effects)
+    }
+
+    fn begin(&mut self, start: Start) {
+        let runs = self.run.records().get(&start.step);
+        let around = Around {
+            runs: runs.map_or(0, |record| record.runs),
+            ..self.around.clone()
+        };
+        let steps = self.steps.clone();
+        let left_ms = start.deadline_ms.saturating_sub(self.now_ms());
+        let deadline = self.clock.deadline(Duration::from_millis(left_ms));
+        let ticket = start.ticket;
+        let attempt = self
+            .at_work
+            .spawn(ultrakv_cluster::trace::carried(async move {
+                let done =
+                    AssertUnwindSafe(steps.perform(&around, &start, deadline)).catch_unwind();
+                let done = done.await.unwrap_or_else(|_panic| {
+                    let hint = "report this with the workflow; the log of the node has the cause";
+                    Err(Refused {
+                        fault: Fault::new(
+                            "step_broke_off",
+                            "the step broke off by a fault of the server",
+                            hint,
+                        ),
+                        may_retry: false,
+                    })
+                });
+                (ticket, done)
+            }));
+        self.attempts.insert(ticket, attempt);
+    }
+
+    /// Waits for whatever happens next.
+    async fn next(&mut self) -> Event {
+        let is_paused = self.run.status() == Status::Paused;
+        let wake_ms = self.run.next_wake_ms();
+        let sleep = wake_ms.map_or(SLEEP_MAX, |wake_ms| {
+            Duration::from_millis(wake_ms.saturating_sub(self.now_ms())).min(SLEEP_MAX)
+        });
+        loop {
+            tokio::select! {
+                Some(ended) = self.at_work.join_next() => {
+                    // One that was stopped has nothing to tell.
+                    if let Ok((ticket, outcome)) = ended && self.attempts.remove(&ticket).is_some() {
+                        return event(ticket, outcome);
+                    }
+                }
+                changed = self.job.paused.wait_for(|paused| *paused != is_paused) => {
+                    // Without a sender the attempt is about to be dropped.
+                    return match changed.map(|paused| *paused) {
+                        Ok(false) => Event::Resume,
+                        _ => Event::Pause,
+                    };
+                }
+                () = tokio::time::sleep(sleep) => return Event::Tick,
+            }
+        }
+    }
+
+    fn failure(&self) -> Stop {
+        let fault = self.run.error().map(|error| {
+            let detail = format!("step `{}`: {}", error.step, error.detail);
+            Fault {
+                code: error.code.clone().into(),
+                detail,
+                hint: error.hint().to_owned(),
+                retry_after_s: None,
+            }
+        });
+        let unsaid = || {
+            Fault::new(
+                "workflow_failed",
+                "the run ended without a result",
+                "see its steps",
+            )
+        };
+        fault.unwrap_or_else(unsaid).into()
+    }
+}
+
+/// How a run goes on that somebody else began, or that rested: steps at work there are lost, and those that may not be done twice failed.
+fn adoption(run: &Run) -> Vec<Event> {
+    let steps = &run.workflow().definition().steps;
+    let at_work = run.at_work();
+    let lost = at_work.iter().filter(|(_, name)| {
+        let step = steps.iter().find(|step| step.name == *name);
+        !step.is_some_and(may_repeat)
+    });
+    let failed = lost.map(|(ticket, _)| Event::Failed {
+        ticket: *ticket,
+        reason:
+            "the node that did this step is gone; it may have been done, and must not be done twice"
+                .to_owned(),
+        may_retry: false,
+    });
+    failed.chain([Event::Adopt, Event::Resume]).collect()
+}
+
+fn event(ticket: u64, outcome: Result<Value, Refused>) -> Event {
+    match outcome {
+        Ok(output) => Event::Finished { ticket, output },
+        Err(Refused { fault, may_retry }) => Event::Failed {
+            ticket,
+            reason: format!("{}: {}; {}", fault.code, fault.detail, fault.hint),
+            may_retry,
+        },
+    }
+}

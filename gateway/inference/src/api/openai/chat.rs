@@ -1,0 +1,234 @@
+//! `POST /v1/chat/completions`: a conversation in, the assistant's next message out.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::sse::Event;
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use serde_json::{Value, json};
+use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::extract;
+use ultrakv_gateway_core::extract::Document;
+use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::problem::Problem;
+use utoipa::ToSchema;
+
+use super::head::{Chunks, Head};
+use super::parameters::{Parameters, Route};
+use super::usage::Usage;
+use super::{check_model, messages};
+use crate::api::events;
+use crate::api::events::{EventWriter, ServerSentEvent, json_event};
+use crate::api::fields::Fields;
+use crate::api::request_head::cache_control;
+use crate::process::{Door, KeepHints, Priority, ProcessEvent, ProcessRequest, Processor};
+
+/// What this route calls the prompt.
+const PROMPT: &str = "messages";
+
+/// A request for a chat completion. Parameters that are not listed are accepted only at the value that
+/// changes nothing, and refused otherwise.
+#[derive(Debug, ToSchema)]
+#[expect(
+    dead_code,
+    reason = "this type documents the body; it is read field by field"
+)]
+pub(crate) struct ChatCompletionRequest {
+    /// The model, as `/v1/models` names it.
+    model: String,
+    /// The conversation so far: `role` (system, developer, user, assistant), `content` (a text or text
+    /// parts), `name`.
+    #[schema(value_type = Vec<Object>, example = json!([{"role": "user", "content": "Hello!"}]))]
+    messages: Vec<Value>,
+    /// Tokens to generate at most; until the context is full where none is given.
+    max_completion_tokens: Option<u32>,
+    /// The older name of `max_completion_tokens`.
+    max_tokens: Option<u32>,
+    /// 0 is greedy.
+    #[schema(minimum = 0.0, maximum = 2.0, default = 1.0)]
+    temperature: Option<f64>,
+    /// Nucleus mass, above 0 and at most 1.
+    #[schema(default = 1.0)]
+    top_p: Option<f64>,
+    /// Makes a sampled answer reproducible, and so cacheable.
+    seed: Option<i64>,
+    /// A text, or up to four, that end the answer.
+    #[schema(value_type = Option<Vec<String>>)]
+    stop: Option<Value>,
+    /// Whether to stream.
+    #[schema(default = false)]
+    stream: Option<bool>,
+    /// `include_usage`: whether the stream ends with a chunk of usage figures.
+    #[schema(value_type = Option<Object>)]
+    stream_options: Option<Value>,
+    /// Separates this caller's cache from that of other callers of the same service.
+    cache_salt: Option<String>,
+}
+
+/// A chat completion.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ChatCompletion {
+    /// The answer's id.
+    id: String,
+    /// Always `chat.completion`.
+    #[schema(example = "chat.completion")]
+    object: &'static str,
+    /// When it was made, in Unix seconds.
+    created: u64,
+    /// The model that answered.
+    model: String,
+    /// One choice.
+    choices: Vec<ChatChoice>,
+    /// What it cost.
+    usage: Usage,
+    /// Weights and numerics; equal fingerprints answer equally.
+    system_fingerprint: String,
+}
+
+/// The choice.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ChatChoice {
+    /// Always 0.
+    index: u32,
+    /// The assistant's message.
+    message: AssistantMessage,
+    /// Always null: log probabilities are not offered.
+    #[schema(value_type = Option<Object>)]
+    logprobs: Option<Value>,
+    /// `stop` or `length`.
+    #[schema(example = "stop")]
+    finish_reason: &'static str,
+}
+
+/// The assistant's message.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct AssistantMessage {
+    /// Always `assistant`.
+    #[schema(example = "assistant")]
+    role: &'static str,
+    /// What it says.
+    content: String,
+    /// Always null.
+    refusal: Option<String>,
+}
+
+/// Continues a conversation.
+///
+/// Answers are cached at temperature 0 or with a `seed`; `Cache-Control: no-cache` and `no-store` are
+/// honoured. With `stream` the answer comes as chunks, ended by `[DONE]`.
+#[utoipa::path(
+    post,
+    path = "/v1/chat/completions",
+    tag = "openai",
+    request_body = ChatCompletionRequest,
+    responses(
+        (status = 200, description = "The assistant's message, or a stream of chunks.", content(
+            (ChatCompletion = "application/json"),
+            (ServerSentEvent = "text/event-stream"),
+        )),
+        (status = 404, description = "The model is not served here."),
+    ),
+)]
+pub(super) async fn create(
+    State(processor): State<Processor>,
+    caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    headers: HeaderMap,
+    extract::Json(Document(body)): extract::Json<Document>,
+) -> Result<Response, Problem> {
+    let mut fields = Fields::of(body)?;
+    let conversation = messages::read(&mut fields)?;
+    let parameters = Parameters::read(fields, Route::Chat)?;
+    check_model(&processor, &parameters.model)?;
+    let prompt = processor.conversation(conversation);
+    let prompt = prompt.map_err(|error| error.problem(PROMPT))?;
+    let request = ProcessRequest {
+        door: Door::Chat,
+        prompt,
+        sampling: parameters.sampling,
+        session_id: None,
+        priority: Priority::Normal,
+        cache_salt: parameters.cache_salt,
+        cache: cache_control(&headers),
+        hints: KeepHints::default(),
+    };
+    let head = Head::new(&processor, "chatcmpl");
+    if parameters.stream {
+        let stream = processor.open(&caller, request, deadline).await;
+        let stream = stream.map_err(|error| error.problem(PROMPT))?;
+        let (object, include_usage) = ("chat.completion.chunk", parameters.include_usage);
+        return events::answer(
+            stream,
+            Writer(Chunks {
+                head,
+                object,
+                include_usage,
+            }),
+        )
+        .await;
+    }
+    let outcome = processor.run(&caller, request, deadline).await;
+    let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
+    let Head {
+        id,
+        created,
+        model,
+        system_fingerprint,
+    } = head;
+    let message = AssistantMessage {
+        role: "assistant",
+        content: outcome.answer.text.clone(),
+        refusal: None,
+    };
+    let choice = ChatChoice {
+        index: 0,
+        message,
+        logprobs: None,
+        finish_reason: outcome.answer.finish.name(),
+    };
+    let completion = ChatCompletion {
+        id,
+        object: "chat.completion",
+        created,
+        model,
+        choices: vec![choice],
+        usage: Usage::of(&outcome),
+        system_fingerprint,
+    };
+    Ok(Json(completion).into_response())
+}
+
+/// Writes the chunks of a chat completion.
+struct Writer(Chunks);
+
+impl Writer {
+    fn choice(&self, delta: &Value, finish_reason: Option<&str>) -> Event {
+        let choice =
+            json!({"index": 0, "delta": delta, "logprobs": null, "finish_reason": finish_reason});
+        self.0.choice(&choice)
+    }
+}
+
+impl EventWriter for Writer {
+    const PROMPT: &'static str = PROMPT;
+
+    fn open(&mut self) -> Vec<Event> {
+        vec![self.choice(&json!({"role": "assistant", "content": ""}), None)]
+    }
+
+    fn write(&mut self, event: ProcessEvent) -> Vec<Event> {
+        match event {
+            ProcessEvent::Delta(text) => vec![self.choice(&json!({"content": text}), None)],
+            ProcessEvent::Done(outcome) => {
+                let mut events = vec![self.choice(&json!({}), Some(outcome.answer.finish.name()))];
+                events.extend(self.0.end(&Usage::of(&outcome)));
+                events
+            }
+        }
+    }
+
+    fn fail(&mut self, problem: &Problem) -> Vec<Event> {
+        vec![json_event(Event::default(), &problem.openai_body())]
+    }
+}

@@ -1,0 +1,192 @@
+//! `POST /api/v1/kv-cache/process/batch`: many texts in, their continuations out, in order. It knows the shapes and nothing of how
+//! answers are made.
+
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::edge::RequestId;
+use ultrakv_gateway_core::extract::{Document, Json};
+use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::problem::{Problem, ProblemBody};
+use utoipa::ToSchema;
+
+use super::answer::{Asked, ProcessAnswer};
+use super::request::{Parsed, ProcessBody, parse_fields};
+use super::{PROMPT, limits};
+use crate::api::fields::Fields;
+use crate::api::request_head::cache_control;
+use crate::process::{ProcessRequest, Processor, ms};
+
+/// Requests of one batch, as documented.
+const REQUESTS_MAX: usize = 100;
+
+/// Histograms, under their documented names.
+const BATCH_SIZE: &str = "kv_cache_batch_size";
+const BATCH_SECONDS: &str = "kv_cache_batch_duration_seconds";
+
+/// Requests that are answered together.
+#[derive(Debug, Deserialize, ToSchema)]
+#[schema(as = BatchRequest)]
+#[expect(
+    dead_code,
+    reason = "this type documents the body; `read` reads it field by field"
+)]
+pub(crate) struct BatchBody {
+    /// 1 to 100 requests as `process` takes them, without `stream` and `continues`.
+    #[schema(min_items = 1, max_items = 100)]
+    requests: Vec<ProcessBody>,
+}
+
+/// The answers, in the order of the requests.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct BatchAnswer {
+    /// One for each request.
+    results: Vec<BatchResult>,
+    /// Requests that were answered.
+    succeeded: usize,
+    /// Requests that were not.
+    failed: usize,
+    /// From the batch's arrival to its last answer, in milliseconds.
+    latency_ms: f64,
+}
+
+/// What became of one request.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct BatchResult {
+    /// Its place in the batch, from 0.
+    index: usize,
+    /// Whether it was answered.
+    success: bool,
+    /// Its answer, when it was.
+    answer: Option<ProcessAnswer>,
+    /// Why not, when it was not.
+    error: Option<ProblemBody>,
+}
+
+/// Continues many texts.
+///
+/// Equal requests of a batch are computed once. The answers come in the order of the requests; one that fails has its problem in its
+/// place, and the others are answered all the same. A batch counts as one request against its client's rate, and each of its requests
+/// takes its turn among all others.
+#[utoipa::path(
+    post,
+    path = "/api/v1/kv-cache/process/batch",
+    tag = "process",
+    request_body = BatchBody,
+    responses((status = 200, description = "What became of each request.", body = BatchAnswer)),
+)]
+pub(crate) async fn process_batch(
+    State(processor): State<Processor>,
+    caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    request_id: RequestId,
+    headers: HeaderMap,
+    Json(Document(body)): Json<Document>,
+) -> Result<Response, Problem> {
+    let stopwatch = processor.clock().stopwatch();
+    let cache = cache_control(&headers);
+    let items = read(body)?;
+    metrics::histogram!(BATCH_SIZE).record(u32::try_from(items.len()).unwrap_or(u32::MAX));
+    let mut results = Vec::with_capacity(items.len());
+    let mut requests = Vec::new();
+    for (index, item) in items.into_iter().enumerate() {
+        let fields = Fields::nested(item, format!("requests[{index}]."));
+        let parsed =
+            fields.and_then(|fields| parse_fields(fields, cache, limits(processor.limits())));
+        match parsed.and_then(whole) {
+            Ok(request) => {
+                results.push(Err(request.session_id.clone()));
+                requests.push(request);
+            }
+            Err(problem) => results.push(Ok(problem)),
+        }
+    }
+    let mut outcomes = processor
+        .run_all(&caller, requests, deadline)
+        .await
+        .into_iter();
+    let results = results.into_iter().enumerate().map(|(index, result)| {
+        let outcome = match result {
+            Ok(problem) => Err(problem),
+            Err(session_id) => {
+                let asked = Asked {
+                    request_id: request_id.as_str().to_owned(),
+                    session_id,
+                };
+                let outcome = outcomes.next();
+                let outcome = outcome.ok_or_else(|| Problem::internal("batch_unfinished"));
+                outcome.and_then(|outcome| {
+                    let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
+                    Ok(ProcessAnswer::new(&outcome, &asked, processor.model()))
+                })
+            }
+        };
+        BatchResult {
+            index,
+            success: outcome.is_ok(),
+            error: outcome.as_ref().err().map(|problem| problem.body(None)),
+            answer: outcome.ok(),
+        }
+    });
+    let results: Vec<BatchResult> = results.collect();
+    let succeeded = results.iter().filter(|result| result.success).count();
+    let elapsed = stopwatch.elapsed();
+    metrics::histogram!(BATCH_SECONDS).record(elapsed);
+    let answer = BatchAnswer {
+        succeeded,
+        failed: results.len() - succeeded,
+        results,
+        latency_ms: ms(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)),
+    };
+    let no_store = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
+    Ok((no_store, axum::Json(answer)).into_response())
+}
+
+/// The requests of a batch, as they were sent.
+fn read(body: Value) -> Result<Vec<Value>, Problem> {
+    let mut fields = Fields::of(body)?;
+    let requests = fields.required("requests")?;
+    let items = match requests {
+        Value::Array(items) if (1..=REQUESTS_MAX).contains(&items.len()) => items,
+        other => {
+            let expected = format!("a list of 1 to {REQUESTS_MAX} requests");
+            return Err(fields.wrong("requests", &expected, &other));
+        }
+    };
+    fields.end(&["requests"])?;
+    Ok(items)
+}
+
+/// A request that wants its answer whole, and alone.
+fn whole(parsed: Parsed) -> Result<ProcessRequest, Problem> {
+    if parsed.stream == Some(true) || parsed.continues {
+        let told = "a request of a batch can neither stream nor continue a conversation";
+        return Err(Problem::bad_request("field_invalid", told)
+            .hint("send it alone to /api/v1/kv-cache/process"));
+    }
+    Ok(parsed.request)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_batch_is_a_list_of_a_bounded_number_of_requests() {
+        let check = |body: Value, expected: Result<usize, &str>| {
+            let read = read(body).map(|items| items.len());
+            assert_eq!(read.map_err(|problem| problem.code()), expected);
+        };
+        check(json!({"requests": [1, 2]}), Ok(2));
+        check(json!({"requests": []}), Err("field_invalid"));
+        check(json!({"requests": vec![1; 101]}), Err("field_invalid"));
+        check(json!({"requests": {}}), Err("field_invalid"));
+        check(json!({}), Err("field_missing"));
+        check(json!({"requests": [1], "max": 1}), Err("field_unknown"));
+    }
+}

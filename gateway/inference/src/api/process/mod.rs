@@ -1,0 +1,155 @@
+//! `POST /api/v1/kv-cache/process`: text in, continuation out, in the documented shapes, whole or as
+//! server-sent events.
+//!
+//! Every answer of this door is cached, whatever its sampling: the documented promise. It knows the
+//! shapes and nothing of how an answer is made.
+
+mod answer;
+mod batch;
+mod request;
+
+use axum::extract::{FromRef, State};
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::sse::Event;
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::edge::RequestId;
+use ultrakv_gateway_core::extract::{Document, Json};
+use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::problem::Problem;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::api::events;
+use crate::api::events::{EventWriter, ServerSentEvent, json_event};
+use crate::api::process::answer::{Asked, ProcessAnswer};
+use crate::api::process::request::{ProcessBody, RequestLimits, parse};
+use crate::api::request_head::{accepted, cache_control};
+use crate::backend::ModelCard;
+use crate::process::{ProcessEvent, ProcessLimits, Processor};
+
+/// What this door calls the prompt.
+const PROMPT: &str = "text";
+
+/// The routes of this door.
+pub fn router<S>() -> OpenApiRouter<S>
+where
+    S: Clone + Send + Sync + 'static,
+    Processor: FromRef<S>,
+{
+    OpenApiRouter::new()
+        .routes(routes!(process))
+        .routes(routes!(batch::process_batch))
+}
+
+/// A piece of a streamed answer: the data of a `token` event.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct TokenEvent {
+    /// More of the generated text.
+    text: String,
+}
+
+/// Continues a text.
+///
+/// The longest prefix of the prompt that the caller's service has in the cache is not computed again.
+/// The whole answer is cached too, whatever the temperature: `Cache-Control: no-cache` has it computed
+/// afresh, `Cache-Control: no-store` also leaves nothing of it behind, neither the answer nor its
+/// blocks. Equal requests at the same time are computed once. A client that goes away stops its
+/// generation, unless somebody else waits for the same answer.
+///
+/// With `continues: true` the text follows everything said before in the same `session_id`, answers included, and the client sends only
+/// what is new: of a long conversation only the last message is computed.
+///
+/// With `stream: true`, or an `Accept` that names `text/event-stream` and not JSON, the answer comes
+/// as server-sent events: `token` events (`{"text": …}`), then one `done` event with the whole answer,
+/// or an `error` event with a problem.
+#[utoipa::path(
+    post,
+    path = "/api/v1/kv-cache/process",
+    tag = "process",
+    request_body = ProcessBody,
+    responses(
+        (status = 200, description = "The continuation.", content(
+            (ProcessAnswer = "application/json"),
+            (ServerSentEvent = "text/event-stream"),
+        )),
+        (status = 406, description = "The caller accepts neither JSON nor events.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+        (status = 409, description = "Another message of this conversation was answered meanwhile.",
+            content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+        (status = 507, description = "There is no room to keep the conversation.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ),
+)]
+async fn process(
+    State(processor): State<Processor>,
+    caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    request_id: RequestId,
+    headers: HeaderMap,
+    Json(Document(body)): Json<Document>,
+) -> Result<Response, Problem> {
+    let accepted = accepted(&headers)?;
+    let parsed = parse(body, cache_control(&headers), limits(processor.limits()))?;
+    let asked = Asked {
+        request_id: request_id.as_str().to_owned(),
+        session_id: parsed.request.session_id.clone(),
+    };
+    let streams = parsed.stream.unwrap_or(accepted.events && !accepted.json);
+    let stream = if parsed.continues {
+        processor.converse(&caller, parsed.request, deadline).await
+    } else {
+        processor.open(&caller, parsed.request, deadline).await
+    };
+    let stream = stream.map_err(|error| error.problem(PROMPT))?;
+    if streams {
+        let writer = Writer {
+            asked,
+            model: processor.model().clone(),
+        };
+        return events::answer(stream, writer).await;
+    }
+    let outcome = stream
+        .whole()
+        .await
+        .map_err(|error| error.problem(PROMPT))?;
+    let answer = ProcessAnswer::new(&outcome, &asked, processor.model());
+    let no_store = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
+    Ok((no_store, axum::Json(answer)).into_response())
+}
+
+fn limits(limits: ProcessLimits) -> RequestLimits {
+    RequestLimits {
+        max_length_default: limits.max_length_default,
+        max_length_max: limits.max_length_max,
+        text_chars_max: limits.text_chars_max,
+    }
+}
+
+/// Writes the events of this door.
+struct Writer {
+    asked: Asked,
+    model: ModelCard,
+}
+
+impl EventWriter for Writer {
+    const PROMPT: &'static str = PROMPT;
+
+    fn write(&mut self, event: ProcessEvent) -> Vec<Event> {
+        vec![match event {
+            ProcessEvent::Delta(text) => {
+                json_event(Event::default().event("token"), &TokenEvent { text })
+            }
+            ProcessEvent::Done(outcome) => {
+                let answer = ProcessAnswer::new(&outcome, &self.asked, &self.model);
+                json_event(Event::default().event("done"), &answer)
+            }
+        }]
+    }
+
+    fn fail(&mut self, problem: &Problem) -> Vec<Event> {
+        let body = problem.body(Some(&self.asked.request_id));
+        vec![json_event(Event::default().event("error"), &body)]
+    }
+}

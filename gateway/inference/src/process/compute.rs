@@ -1,0 +1,437 @@
+//! One flight from take-off to landing: the response entry once more, a slot, the longest cached
+//! prefix, the generation, and what it leaves in the cache.
+//!
+//! Runs as a task of its own, so that it belongs to everybody who waits and ends when nobody does. It
+//! never fails because of the cache: a lookup in doubt is a miss, a store that does not take a block
+//! is not offered the ones after it, which nobody could reach.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use ultrakv_actors::Domain;
+use ultrakv_actors::clock::{Deadline, Stopwatch};
+use ultrakv_cache::{BlockAddress, KeySpace};
+use ultrakv_gateway_core::limits::quota::Bucket;
+
+use crate::admission::{Claim, GenerationPermit, Work};
+use crate::backend::{Backend, Generation};
+use crate::process::answer::{Answer, CacheUse};
+use crate::process::canonical::RequestKey;
+use crate::process::chain::Chain;
+use crate::process::error::ProcessError;
+use crate::process::flight::{Landing, Lead};
+use crate::process::generate::{BLOCKS_IN_FLIGHT_MAX, Job, Made, elapsed_us, generate};
+use crate::process::request::{CacheControl, ProcessRequest};
+use crate::process::store::{CachedBlock, Coming, InDoubt, NewBlock, NewEntry};
+use crate::process::{Inner, response};
+
+/// How long a lookup may take before we compute instead.
+const LOOKUP_WITHIN: Duration = Duration::from_secs(2);
+/// A wait for a slot after which the answer is looked for once more: equal requests at other nodes had time to be answered.
+pub(super) const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+/// How long storing one block or one response may take before it is given up.
+pub(super) const STORE_WITHIN: Duration = Duration::from_secs(2);
+
+/// A request on its way.
+pub(super) struct Journey {
+    pub(super) inner: Arc<Inner>,
+    pub(super) service: String,
+    pub(super) request: ProcessRequest,
+    pub(super) domain: Domain,
+    pub(super) key: RequestKey,
+    pub(super) deadline: Deadline,
+    /// How long it may wait for a slot at most, besides.
+    pub(super) wait_max: Option<Duration>,
+    /// Whether nobody waits for it at a door.
+    pub(super) is_unhurried: bool,
+    /// What the tokens that are computed are taken out of.
+    pub(super) quotas: Vec<Bucket>,
+    /// Runs since the request arrived.
+    pub(super) stopwatch: Stopwatch,
+    /// How long its answer is good for.
+    pub(super) response_ttl: Duration,
+}
+
+/// A prompt as the model reads it.
+struct Prompted {
+    tokens: Vec<u32>,
+    chain: Chain,
+}
+
+/// A prompt ready to be computed.
+struct Prepared {
+    generation: Box<dyn Generation>,
+    chain: Chain,
+    permit: GenerationPermit,
+}
+
+impl Journey {
+    /// Flies. Whatever happens, `lead` is settled when this returns or is dropped.
+    pub(super) async fn fly(self, backend: Arc<dyn Backend>, lead: Lead) {
+        let lead = Arc::new(lead);
+        let abandoned = lead.abandoned();
+        let landed = tokio::select! {
+            biased;
+            () = abandoned.cancelled() => return self.inner.recorder.cancelled(),
+            prepared = self.prepare(&backend, &lead) => prepared,
+        };
+        match landed {
+            Ok(Some((prepared, restored))) => self.run(prepared, restored, &lead).await,
+            Ok(None) => {}
+            Err(error) => lead.finish(Err(error)),
+        }
+    }
+
+    /// Everything up to the first chunk. `None`: an equal request's answer was found after all.
+    async fn prepare(
+        &self,
+        backend: &Arc<dyn Backend>,
+        lead: &Lead,
+    ) -> Result<Option<(Prepared, Vec<CachedBlock>)>, ProcessError> {
+        if self.found_meanwhile(lead).await {
+            return Ok(None);
+        }
+        let (permit, prompt) = self.wait_for_turn(backend).await?;
+        if permit.waited() >= LOOK_AGAIN_AFTER && self.found_meanwhile(lead).await {
+            return Ok(None);
+        }
+        let prepared = self.begin(backend, permit, prompt).await?;
+        let restored = self.longest_prefix(&prepared.chain).await;
+        Ok(Some((prepared, restored)))
+    }
+
+    /// Between our first look and the start of this flight an equal one may have landed. Lands with its answer, if so.
+    pub(super) async fn found_meanwhile(&self, lead: &Lead) -> bool {
+        let found = self
+            .inner
+            .cached_answer(&self.request, self.domain, &self.key);
+        let Some(answer) = found.await else {
+            return false;
+        };
+        lead.finish(Ok(Landing {
+            answer: Arc::new(answer),
+            cache: CacheUse::Response,
+            first_token_us: elapsed_us(&self.stopwatch),
+        }));
+        true
+    }
+
+    /// Waits for a slot. The prompt is tokenized before, so that it is known what the request will cost, and so that its blocks can
+    /// be on their way here before its turn comes.
+    async fn wait_for_turn(
+        &self,
+        backend: &Arc<dyn Backend>,
+    ) -> Result<(GenerationPermit, Prompted), ProcessError> {
+        let admission = &self.inner.admission;
+        let seat = admission.seat(&self.service)?;
+        let prompt = self.encode(backend).await?;
+        let claim = Claim {
+            priority: self.request.priority,
+            work: self.work(backend, &prompt).await,
+            deadline: self.deadline,
+            wait_max: self.wait_max,
+            is_unhurried: self.is_unhurried,
+        };
+        let permit = admission.admit(seat, claim).await?;
+        Ok((permit, prompt))
+    }
+
+    /// The tokens of the prompt that are not cached, and those that may be generated.
+    async fn work(&self, backend: &Arc<dyn Backend>, prompt: &Prompted) -> Work {
+        let inner = &self.inner;
+        let chain = prompt.chain.matchable();
+        let cached = if inner.limits.cache && !chain.is_empty() {
+            let deadline = inner.clock.deadline(LOOKUP_WITHIN).min(self.deadline);
+            inner.store.cached(self.domain, chain, deadline).await
+        } else {
+            0
+        };
+        let block_tokens = u64::from(backend.key_inputs().block_tokens);
+        let cached = u64::try_from(cached).unwrap_or(0) * block_tokens;
+        let prompt_tokens = u64::try_from(prompt.tokens.len()).unwrap_or(u64::MAX);
+        Work {
+            prompt_tokens: prompt_tokens.saturating_sub(cached),
+            answer_tokens: self.answer_tokens_max(),
+        }
+    }
+
+    /// Tokens that may be generated.
+    pub(super) fn answer_tokens_max(&self) -> u64 {
+        let asked = self.request.sampling.tokens_max;
+        asked.unwrap_or(self.inner.limits.max_length_default).into()
+    }
+
+    /// Tokenizes, on a thread that may block, and tells whoever fetches ahead.
+    async fn encode(&self, backend: &Arc<dyn Backend>) -> Result<Prompted, ProcessError> {
+        let block_tokens = backend.key_inputs().block_tokens;
+        let backend = Arc::clone(backend);
+        let domain = self.domain;
+        let prompt = self.request.prompt.clone();
+        let encoded = tokio::task::spawn_blocking(move || {
+            let tokens = backend.encode(&prompt)?;
+            let inputs = *backend.key_inputs();
+            let space = KeySpace::new(&domain.effective, &inputs);
+            let chain = Chain::new(space, inputs, &tokens);
+            Ok(Prompted { tokens, chain })
+        });
+        let prompted = encoded.await.unwrap_or_else(|panicked| {
+            tracing::error!(%panicked, "tokenizing a prompt panicked");
+            Err(ProcessError::Lost)
+        })?;
+        let chain = prompted.chain.matchable();
+        if self.inner.limits.cache && !chain.is_empty() {
+            let coming = self.coming(chain, block_tokens);
+            self.inner.store.arriving(self.domain, coming);
+        }
+        Ok(prompted)
+    }
+
+    /// Starts the generation, on a thread that may block.
+    async fn begin(
+        &self,
+        backend: &Arc<dyn Backend>,
+        permit: GenerationPermit,
+        Prompted { tokens, chain }: Prompted,
+    ) -> Result<Prepared, ProcessError> {
+        let backend = Arc::clone(backend);
+        let sampling = self.request.sampling.clone();
+        let begun = tokio::task::spawn_blocking(move || {
+            let generation = backend.begin(&tokens, &sampling)?;
+            Ok(Prepared {
+                generation,
+                chain,
+                permit,
+            })
+        });
+        begun.await.unwrap_or_else(|panicked| {
+            tracing::error!(%panicked, "starting a generation panicked");
+            Err(ProcessError::Lost)
+        })
+    }
+
+    async fn longest_prefix(&self, chain: &Chain) -> Vec<CachedBlock> {
+        let matchable = chain.matchable();
+        if matchable.is_empty() || !self.inner.limits.cache {
+            return Vec::new();
+        }
+        let inner = &self.inner;
+        let deadline = inner.clock.deadline(LOOKUP_WITHIN).min(self.deadline);
+        match inner.store.prefix(self.domain, matchable, deadline).await {
+            Ok(blocks) => chain.usable(blocks, self.domain.encoding().takes_loss()),
+            Err(doubt) => {
+                inner.doubted("prefix", doubt);
+                Vec::new()
+            }
+        }
+    }
+
+    /// Runs the generation and takes what it makes.
+    async fn run(&self, prepared: Prepared, restored: Vec<CachedBlock>, lead: &Arc<Lead>) {
+        let Prepared {
+            generation,
+            chain,
+            permit,
+        } = prepared;
+        let next_use_ms = self.request.hints.next_use_ms;
+        let mut used = next_use_ms.map(|_| chain.matchable()).unwrap_or_default();
+        let block_tokens = chain.inputs().block_tokens;
+        let (made, mut makes) = mpsc::channel(BLOCKS_IN_FLIGHT_MAX);
+        let blocks_unwanted = CancellationToken::new();
+        if self.request.cache == CacheControl::NoStore || !self.inner.limits.cache {
+            blocks_unwanted.cancel();
+        }
+        let job = Job {
+            generation,
+            chain,
+            restored,
+            lead: Arc::clone(lead),
+            made,
+            blocks_unwanted: blocks_unwanted.clone(),
+            stopwatch: self.stopwatch,
+        };
+        self.inner
+            .recorder
+            .generations_started
+            .fetch_add(1, Ordering::Relaxed);
+        let thread = tokio::task::spawn_blocking(move || compute(job, permit));
+        while let Some(made) = makes.recv().await {
+            match made {
+                Made::Block(block) => {
+                    // Those of the prompt are known already.
+                    if next_use_ms.is_some() && usize::try_from(block.depth) == Ok(used.len()) {
+                        used.push(block.address);
+                    }
+                    self.put(block, &blocks_unwanted).await;
+                }
+                Made::Answer {
+                    answer,
+                    first_token_us,
+                } => {
+                    self.land(answer, first_token_us, lead).await;
+                }
+                Made::Prefilled {
+                    tokens,
+                    before,
+                    elapsed_us,
+                } => self.inner.store.computed(tokens, before, elapsed_us),
+                Made::Failed(error) => lead.finish(Err(error)),
+                Made::Abandoned => {
+                    self.inner.recorder.cancelled();
+                }
+            }
+        }
+        match thread.await {
+            Ok(tokens) => self.pay(tokens),
+            Err(panicked) => {
+                tracing::error!(%panicked, "a generation panicked");
+                lead.finish(Err(ProcessError::Lost));
+            }
+        }
+        if let Some(ms) = next_use_ms.filter(|_| self.inner.limits.cache && !used.is_empty()) {
+            let coming = self.coming(used, block_tokens);
+            self.inner.store.expected(self.domain, coming, ms).await;
+        }
+    }
+
+    /// Takes tokens that were computed out of the quotas of whoever took off. Nothing waits for it, and who followed pays nothing.
+    pub(super) fn pay(&self, tokens: u64) {
+        let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
+        // A node whose runtime is gone counts nothing any more.
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
+        for (client, rate) in &self.quotas {
+            runtime.spawn(self.inner.store.charge(*client, *rate, tokens));
+        }
+    }
+
+    /// A chain, and whose it is.
+    fn coming(&self, chain: Vec<BlockAddress>, block_tokens: u32) -> Coming {
+        let session = self.request.session_id.as_ref();
+        Coming {
+            chain,
+            block_tokens,
+            session: session.map(|session| digest(session)),
+        }
+    }
+
+    async fn put(&self, block: NewBlock, unwanted: &CancellationToken) {
+        let inner = &self.inner;
+        let block = NewBlock {
+            hints: self.request.hints,
+            ..block
+        };
+        if unwanted.is_cancelled() {
+            return;
+        }
+        let deadline = inner.clock.deadline(STORE_WITHIN);
+        match inner.store.put(self.domain, block, deadline).await {
+            Ok(true) => {
+                inner.recorder.blocks_stored.fetch_add(1, Ordering::Relaxed);
+                return;
+            }
+            Ok(false) => tracing::debug!("the cache did not take a block"),
+            Err(InDoubt(code)) => tracing::warn!(code, "a block could not be stored"),
+        }
+        inner
+            .recorder
+            .blocks_refused
+            .fetch_add(1, Ordering::Relaxed);
+        // Without this block those after it are out of reach.
+        unwanted.cancel();
+    }
+
+    /// Stores the response, so that whoever asks after the landing finds it, and lands.
+    pub(super) async fn land(&self, answer: Answer, first_token_us: u64, lead: &Lead) {
+        let inner = &self.inner;
+        if inner.writes_response(&self.request)
+            && let Some(value) = response::encode(&answer)
+        {
+            let entry = NewEntry {
+                key: response::entry_key(&self.key),
+                value,
+                ttl: self.response_ttl,
+            };
+            let deadline = inner.clock.deadline(STORE_WITHIN);
+            if let Err(InDoubt(code)) = inner.store.put_entry(self.domain, entry, deadline).await {
+                tracing::warn!(code, "a response could not be stored");
+            }
+        }
+        let cache = if answer.reused_tokens > 0 {
+            CacheUse::Prefix
+        } else {
+            CacheUse::None
+        };
+        lead.finish(Ok(Landing {
+            answer: Arc::new(answer),
+            cache,
+            first_token_us,
+        }));
+    }
+}
+
+/// Runs a generation in its slot; how many tokens it computed. The permit outlives the computation: only then is the slot free.
+fn compute(job: Job, permit: GenerationPermit) -> u64 {
+    let spent = generate(job);
+    spent.map_or(0, |spent| {
+        permit.done(&spent);
+        spent.tokens()
+    })
+}
+
+impl Inner {
+    /// The stored answer to a request, when it may be read and there is one.
+    pub(super) async fn cached_answer(
+        &self,
+        request: &ProcessRequest,
+        domain: Domain,
+        key: &RequestKey,
+    ) -> Option<Answer> {
+        let reads = self.keeps_responses()
+            && request.is_shareable()
+            && request.cache == CacheControl::Normal;
+        if !reads {
+            return None;
+        }
+        let deadline = self.clock.deadline(LOOKUP_WITHIN);
+        match self
+            .store
+            .entry(domain, response::entry_key(key), deadline)
+            .await
+        {
+            Ok(value) => response::decode(&value?),
+            Err(doubt) => {
+                self.doubted("response", doubt);
+                None
+            }
+        }
+    }
+
+    fn writes_response(&self, request: &ProcessRequest) -> bool {
+        self.keeps_responses() && request.is_shareable() && request.cache != CacheControl::NoStore
+    }
+
+    fn keeps_responses(&self) -> bool {
+        self.limits.cache && self.limits.response_cache
+    }
+
+    fn doubted(&self, what: &'static str, InDoubt(code): InDoubt) {
+        self.recorder
+            .lookups_in_doubt
+            .fetch_add(1, Ordering::Relaxed);
+        tracing::warn!(what, code, "a lookup is in doubt and counts as a miss");
+    }
+}
+
+/// A conversation's name in eight bytes; two that meet in them are fetched ahead as one, and nothing else.
+fn digest(session: &str) -> u64 {
+    let digest = blake3::hash(session.as_bytes());
+    let (low, _) = digest.as_bytes().split_at(8);
+    low.iter()
+        .rev()
+        .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+}

@@ -1,0 +1,333 @@
+//! Why a request to the process path did not get an answer.
+//!
+//! One enum, because every door shows the same failures in its own clothes. Cloneable, because a
+//! failed computation fails every request that waited for it, with the same words.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use ultrakv_cluster::EntryError;
+use ultrakv_gateway_core::problem::Problem;
+
+/// A request without an answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ProcessError {
+    /// Every generation slot is taken and the queue is full.
+    #[error("all {running} generation slots are taken and {queued} requests wait already")]
+    Busy {
+        /// Generations running.
+        running: usize,
+        /// Requests waiting.
+        queued: usize,
+        /// When the next place is thought to be free.
+        room_in: Duration,
+    },
+    /// The request would wait longer for a slot than its service lets callers wait.
+    #[error(
+        "a generation slot is free for this request in about {wait:.1?}; its service lets callers wait {wait_max:?}"
+    )]
+    QueueTooLong {
+        /// How long it would wait.
+        wait: Duration,
+        /// How long it may.
+        wait_max: Duration,
+    },
+    /// The request's deadline passed; its generation was stopped if nobody else waited for it.
+    #[error("the request was not answered within its time limit")]
+    Deadline,
+    /// The caller's quota of tokens is used up.
+    #[error("the tokens that this proof may have computed are used up")]
+    QuotaUsedUp {
+        /// When something is there again.
+        room_in: Duration,
+    },
+    /// The request would be answered too late.
+    #[error("the request cannot be answered within its time limit: too much goes before it")]
+    TooLate {
+        /// When one like it is thought to be in time.
+        room_in: Duration,
+    },
+    /// The gateway is restarting or shutting down.
+    #[error("the gateway is not accepting generations at the moment")]
+    Stopped,
+    /// The computation this request waited for ended without an answer.
+    #[error("the computation ended without an answer")]
+    Lost,
+    /// The prompt does not fit in the model's context.
+    #[error("the prompt has {tokens} tokens; the model's context holds {context_tokens}")]
+    PromptTooLong {
+        /// Tokens of the prompt.
+        tokens: usize,
+        /// Tokens the context holds.
+        context_tokens: usize,
+    },
+    /// The prompt has no token.
+    #[error("the prompt has no token")]
+    PromptEmpty,
+    /// The model cannot take this input.
+    #[error("the model does not take this input: {reason}")]
+    Unsuitable {
+        /// Which part of it.
+        fault: Fault,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The caller's service is not configured here.
+    #[error("the service `{service}` is not configured")]
+    UnknownService {
+        /// The name asked for.
+        service: String,
+    },
+    /// None of the model's servers answers.
+    #[error("none of the model's servers answers")]
+    ServersAway,
+    /// The model's server refuses the request as wrong.
+    #[error("the model's server refuses the request: {reason}")]
+    Refused {
+        /// What it said.
+        reason: String,
+    },
+    /// What was said in the conversation cannot be read, or the answer not be added.
+    #[error("the conversation is out of reach: {0}")]
+    Entry(EntryError),
+    /// Another message of the same conversation was answered meanwhile.
+    #[error("another message of this conversation was answered meanwhile")]
+    ConversationMoved,
+    /// What was said in the conversation is longer than can be kept.
+    #[error("the conversation is longer than {bytes_max} bytes")]
+    ConversationTooLong {
+        /// The most that is kept.
+        bytes_max: usize,
+    },
+    /// The model failed while computing.
+    #[error("the model failed on this request")]
+    Model {
+        /// What it said; for the log, not for the caller.
+        reason: String,
+    },
+}
+
+impl ProcessError {
+    /// A stable, machine-readable name.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Busy { .. } => "busy",
+            Self::Deadline => "deadline",
+            Self::QueueTooLong { .. } => "queue_too_long",
+            Self::QuotaUsedUp { .. } => "quota_used_up",
+            Self::TooLate { .. } => "deadline_unreachable",
+            Self::Stopped => "stopped",
+            Self::Lost => "computation_lost",
+            Self::PromptTooLong { .. } => "context_length_exceeded",
+            Self::PromptEmpty => "prompt_empty",
+            Self::Unsuitable { .. } => "invalid_value",
+            Self::UnknownService { .. } => "unknown_service",
+            Self::ServersAway => "model_unreachable",
+            Self::Refused { .. } => "model_refused",
+            Self::Entry(error) => error.code(),
+            Self::ConversationMoved => "conversation_moved",
+            Self::ConversationTooLong { .. } => "conversation_too_long",
+            Self::Model { .. } => "generation_failed",
+        }
+    }
+
+    /// The code of the documented lists (E, S, A) that fits best.
+    #[must_use]
+    pub const fn documented_code(&self) -> Option<&'static str> {
+        match self {
+            Self::Busy { .. } | Self::QueueTooLong { .. } | Self::QuotaUsedUp { .. } => {
+                Some("S004")
+            }
+            Self::Deadline
+            | Self::TooLate { .. }
+            | Self::Stopped
+            | Self::Lost
+            | Self::Model { .. } => Some("S001"),
+            Self::ServersAway => Some("S001"),
+            Self::PromptTooLong { .. }
+            | Self::PromptEmpty
+            | Self::Unsuitable { .. }
+            | Self::Refused { .. } => Some("A002"),
+            Self::UnknownService { .. } => Some("A003"),
+            Self::ConversationMoved | Self::ConversationTooLong { .. } => Some("A002"),
+            Self::Entry(_) => Some("S002"),
+        }
+    }
+
+    /// What the caller can do about it.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Busy { .. } => {
+                "Retry after the time in Retry-After, or raise process.generations_concurrent_max \
+                 or process.queue_max."
+            }
+            Self::Deadline => {
+                "Ask for fewer tokens, or allow more time, by the request's x-request-timeout or limits.request_timeout."
+            }
+            Self::QueueTooLong { .. } => {
+                "Retry after the time in Retry-After, or raise the service's wait_max."
+            }
+            Self::QuotaUsedUp { .. } => {
+                "Retry after the time in Retry-After, or ask the operator for a larger quota."
+            }
+            Self::TooLate { .. } => {
+                "Retry after the time in Retry-After, ask for fewer tokens, or give the request more time."
+            }
+            Self::Stopped => "Retry in a second; the supervisor restarts the gateway.",
+            Self::Lost => "Retry; the log of this node says why the computation ended.",
+            Self::PromptTooLong { .. } => {
+                "Shorten the prompt, or serve a model with a longer context; input is never cut."
+            }
+            Self::PromptEmpty => "Send at least one character.",
+            Self::Unsuitable { .. } => "Correct the named parameter.",
+            Self::UnknownService { .. } => "Use a service named under `services` in the settings.",
+            Self::ServersAway => {
+                "Retry after the time in Retry-After; /v1/outbound on the admin door tells how they are doing."
+            }
+            Self::Refused { .. } => "Correct what it names.",
+            Self::Entry(error) => error.hint(),
+            Self::ConversationMoved => {
+                "Send one message of a conversation at a time; this one is not part of it."
+            }
+            Self::ConversationTooLong { .. } => "Begin a new session_id.",
+            Self::Model { .. } => "Retry once; if it persists, the log of this node has the cause.",
+        }
+    }
+
+    /// The HTTP status it is seen as.
+    #[must_use]
+    pub const fn status(&self) -> StatusCode {
+        match self {
+            Self::Busy { .. } | Self::QueueTooLong { .. } | Self::QuotaUsedUp { .. } => {
+                StatusCode::TOO_MANY_REQUESTS
+            }
+            Self::Deadline => StatusCode::GATEWAY_TIMEOUT,
+            Self::Stopped | Self::TooLate { .. } | Self::ServersAway => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Self::PromptTooLong { .. }
+            | Self::PromptEmpty
+            | Self::Unsuitable { .. }
+            | Self::Refused { .. } => StatusCode::BAD_REQUEST,
+            Self::UnknownService { .. } => StatusCode::FORBIDDEN,
+            Self::ConversationMoved => StatusCode::CONFLICT,
+            Self::ConversationTooLong { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Entry(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Lost | Self::Model { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+
+    /// Whether the request was sent away before anything was done for it, to come back when there is room for it.
+    #[must_use]
+    pub const fn is_sent_away(&self) -> bool {
+        matches!(
+            self,
+            Self::Busy { .. }
+                | Self::QueueTooLong { .. }
+                | Self::QuotaUsedUp { .. }
+                | Self::TooLate { .. }
+        )
+    }
+
+    /// The seconds to wait before a retry makes sense, where it does: as far as it can be foreseen, until there is room.
+    #[must_use]
+    pub fn retry_after_s(&self) -> Option<u32> {
+        let room_in = match self {
+            Self::Busy { room_in, .. }
+            | Self::QuotaUsedUp { room_in }
+            | Self::TooLate { room_in } => *room_in,
+            Self::QueueTooLong { wait, wait_max } => wait.saturating_sub(*wait_max),
+            Self::Stopped | Self::ServersAway => Duration::ZERO,
+            _ => return None,
+        };
+        let seconds = room_in.as_millis().div_ceil(1_000);
+        Some(u32::try_from(seconds).unwrap_or(u32::MAX).max(1))
+    }
+
+    /// The parameter at fault, where there is one. Doors know the prompt by different names.
+    #[must_use]
+    pub const fn parameter(&self, prompt: &'static str) -> Option<&'static str> {
+        match self {
+            Self::PromptTooLong { .. } | Self::PromptEmpty => Some(prompt),
+            Self::Unsuitable {
+                fault: Fault::Prompt,
+                ..
+            } => Some(prompt),
+            Self::Unsuitable {
+                fault: Fault::Parameter(name),
+                ..
+            } => Some(name),
+            _ => None,
+        }
+    }
+
+    /// What the caller of a door is told whose prompt has that name.
+    #[must_use]
+    pub fn problem(self, prompt: &'static str) -> Problem {
+        if let Self::Model { reason } = &self {
+            tracing::error!(%reason, "the model failed");
+        }
+        if let Self::Entry(error) = self {
+            return Problem::from(error).documented_as("S002");
+        }
+        let mut problem =
+            Problem::new(self.status(), self.code(), self.to_string()).hint(self.hint());
+        if let Some(code) = self.documented_code() {
+            problem = problem.documented_as(code);
+        }
+        if let Some(parameter) = self.parameter(prompt) {
+            problem = problem.param(parameter);
+        }
+        match self.retry_after_s() {
+            Some(seconds) => problem.retry_after(seconds),
+            None => problem,
+        }
+    }
+}
+
+/// Which part of a request does not suit the model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// The prompt, whatever the door calls it.
+    Prompt,
+    /// The parameter of that name.
+    Parameter(&'static str),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_is_sent_away_is_told_when_there_will_be_room() {
+        let check = |error: ProcessError, seconds| {
+            assert_eq!(error.retry_after_s(), seconds, "{error}");
+            assert_eq!(error.is_sent_away(), seconds > Some(1), "{error}");
+        };
+        let time = Duration::from_millis;
+        check(
+            ProcessError::Busy {
+                running: 4,
+                queued: 256,
+                room_in: time(2_001),
+            },
+            Some(3),
+        );
+        let long = ProcessError::QueueTooLong {
+            wait: time(7_040),
+            wait_max: time(5_000),
+        };
+        assert_eq!(
+            long.to_string(),
+            "a generation slot is free for this request in about 7.0s; its service lets callers wait 5s"
+        );
+        check(long, Some(3));
+        let room_in = time(90_000);
+        check(ProcessError::TooLate { room_in }, Some(90));
+        check(ProcessError::QuotaUsedUp { room_in }, Some(90));
+        check(ProcessError::Stopped, Some(1));
+        check(ProcessError::Deadline, None);
+    }
+}

@@ -1,0 +1,401 @@
+//! The process path: request → canonical form → response entry (hit: answer) → tokens → block keys
+//! → longest cached prefix → the model continues from there → new blocks and the response are
+//! stored.
+//!
+//! [`Processor`] is the only door into it, for every protocol. It knows no protocol and no JSON;
+//! blocks and entries it reaches through the cluster's handle, the model through a back end, a slot
+//! to compute in through admission.
+//!
+//! ```text
+//! open ── response entry? ── yes ──────────────────────────────────────────► answer
+//!              │ no
+//!              ├─ an equal request in the air ── follow it ────────────────► its answer
+//!              └─ take off: slot ─ tokens ─ prefix ─ prefill ─ decode ─ store ─► answer
+//!                               └─ or the model's servers ──────────────┘
+//! ```
+
+mod answer;
+mod batch;
+mod canonical;
+mod chain;
+mod compute;
+mod conversation;
+mod error;
+mod flight;
+mod generate;
+mod request;
+mod response;
+mod stats;
+mod store;
+mod store_cluster;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod upstream;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use answer::{Answer, CacheUse, Finish, ProcessOutcome};
+pub use error::{Fault, ProcessError};
+pub use request::{
+    CacheControl, Door, KeepHints, NEXT_USE_MS_MAX, Priority, ProcessRequest, Prompt, Sampling,
+};
+pub use stats::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, THROUGHPUT_WINDOW_S};
+pub use stats::{ms, seconds};
+pub use stream::{ProcessEvent, ProcessStream};
+use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_actors::{Node, StartError};
+use ultrakv_cache::{KeyInputs, opaque_key};
+use ultrakv_cluster::{ClusterHandle, trace};
+use ultrakv_config::Settings;
+use ultrakv_gateway_core::auth::{Caller, Measure};
+use ultrakv_gateway_core::limits::quota::{Bucket, buckets};
+
+use crate::admission::{Admission, AdmissionPlan};
+use crate::backend::{ChatMessage, Model, ModelCard};
+use crate::gateway_actor;
+use crate::process::canonical::RequestKey;
+use crate::process::compute::Journey;
+use crate::process::flight::{Flights, Joined};
+use crate::process::stats::Recorder;
+use crate::process::store::Store;
+use crate::service_actor::Services;
+
+/// What the settings say about the path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProcessLimits {
+    /// Whether anything is read from or written to the cache; without it every request is computed,
+    /// equal ones at the same time still once.
+    pub cache: bool,
+    /// Whether answers are stored and found again.
+    pub response_cache: bool,
+    /// How long a stored answer is found.
+    pub response_ttl: Duration,
+    /// `max_length` where a request of `process` gives none.
+    pub max_length_default: u32,
+    /// The largest `max_length`.
+    pub max_length_max: u32,
+    /// How long what was said in a conversation is kept after its last message.
+    pub session_ttl: Duration,
+    /// Characters of a request's text.
+    pub text_chars_max: u32,
+    /// Whether callers are held to their own quotas of tokens.
+    pub quotas: bool,
+}
+
+impl ProcessLimits {
+    /// Those of the settings.
+    #[must_use]
+    pub fn from_settings(settings: &Settings) -> Self {
+        let Settings {
+            cache,
+            limits,
+            process: settings,
+            ..
+        } = settings;
+        Self {
+            cache: cache.enabled,
+            response_cache: settings.response_cache,
+            response_ttl: settings.response_ttl,
+            max_length_default: settings.default_max_length,
+            max_length_max: settings.max_length_max,
+            session_ttl: settings.session_ttl,
+            text_chars_max: settings.text_chars_max,
+            quotas: limits.rates,
+        }
+    }
+}
+
+/// The process path's handle. Cheap to clone; clones share everything.
+#[derive(Clone)]
+pub struct Processor {
+    inner: Arc<Inner>,
+}
+
+/// What all clones share.
+struct Inner {
+    store: Arc<dyn Store>,
+    model: Model,
+    model_identity: Vec<u8>,
+    admission: Admission,
+    services: Services,
+    flights: Flights,
+    recorder: Recorder,
+    limits: ProcessLimits,
+    clock: Clock,
+    started_unix_s: u64,
+}
+
+impl Processor {
+    /// Starts the path on a node: its actors join the node's tree.
+    ///
+    /// # Errors
+    /// When an actor does not start.
+    pub async fn start(
+        node: &Node,
+        cluster: ClusterHandle,
+        model: Model,
+        settings: &Settings,
+    ) -> Result<Self, StartError> {
+        let admission =
+            Admission::new(AdmissionPlan::from_settings(settings, node.clock().clone()));
+        let services = Services::new(settings);
+        let names: Vec<String> = settings.services.keys().cloned().collect();
+        node.attach(gateway_actor::branch(&admission, &services, &names))
+            .await?;
+        let limits = ProcessLimits::from_settings(settings);
+        let around = (limits, node.clock().clone());
+        Ok(Self::over(
+            Arc::new(cluster),
+            model,
+            (admission, services),
+            around,
+        ))
+    }
+
+    /// A path over any store and any model.
+    fn over(
+        store: Arc<dyn Store>,
+        model: Model,
+        (admission, services): (Admission, Services),
+        (limits, clock): (ProcessLimits, Clock),
+    ) -> Self {
+        let inner = Inner {
+            store,
+            model_identity: identity(&model),
+            model,
+            admission,
+            services,
+            flights: Flights::default(),
+            recorder: Recorder::new(),
+            limits,
+            started_unix_s: clock.unix().seconds(),
+            clock,
+        };
+        Self {
+            inner: Arc::new(inner),
+        }
+    }
+
+    /// Answers a request of a service, whole.
+    ///
+    /// # Errors
+    /// Every [`ProcessError`]. Dropping the future is going away: unless somebody else waits for the
+    /// same answer its generation stops within one chunk or token.
+    pub async fn run(
+        &self,
+        caller: &Caller,
+        request: ProcessRequest,
+        deadline: Deadline,
+    ) -> Result<ProcessOutcome, ProcessError> {
+        self.open(caller, request, deadline).await?.whole().await
+    }
+
+    /// Starts to answer a request of a service; the answer comes piece by piece. Somebody waits for it: it is refused where it would wait
+    /// longer than the service lets callers wait.
+    ///
+    /// # Errors
+    /// [`ProcessError::UnknownService`]; everything else comes out of the stream.
+    pub async fn open(
+        &self,
+        caller: &Caller,
+        request: ProcessRequest,
+        deadline: Deadline,
+    ) -> Result<ProcessStream, ProcessError> {
+        self.begin(caller, request, deadline, false).await
+    }
+
+    /// As [`Processor::open`], for work that nobody waits for at a door: it takes its turn however long that lasts, up to its deadline.
+    ///
+    /// # Errors
+    /// As [`Processor::open`].
+    pub async fn open_unhurried(
+        &self,
+        caller: &Caller,
+        request: ProcessRequest,
+        deadline: Deadline,
+    ) -> Result<ProcessStream, ProcessError> {
+        self.begin(caller, request, deadline, true).await
+    }
+
+    async fn begin(
+        &self,
+        caller: &Caller,
+        request: ProcessRequest,
+        deadline: Deadline,
+        is_unhurried: bool,
+    ) -> Result<ProcessStream, ProcessError> {
+        let inner = &self.inner;
+        let stopwatch = inner.clock.stopwatch();
+        let domain = inner
+            .store
+            .domain(&caller.service, request.cache_salt.as_deref());
+        let domain = domain.inspect_err(|error| inner.recorder.failed(error))?;
+        let key = RequestKey::new(&inner.model_identity, &request);
+        let mut stream =
+            ProcessStream::new(Arc::clone(inner), &caller.service, deadline, stopwatch);
+        if let Some(answer) = inner.cached_answer(&request, domain, &key).await {
+            stream.answer_is(answer);
+            return Ok(stream);
+        }
+        let quotas = inner.quotas_of(caller).await;
+        let quotas = quotas.inspect_err(|error| inner.recorder.failed(error))?;
+        let joins = request.is_shareable() && request.cache == CacheControl::Normal;
+        let joined = if joins {
+            // Under the domain: a follower must be entitled to what it follows. And who is in a hurry follows nobody who is not, nor does
+            // who has time follow somebody who has little: a flight that would come too late for its first passenger never takes off.
+            let in_hurry = u8::from(!is_unhurried);
+            let patience = magnitude(inner.clock.remaining(deadline));
+            let flight = [key.as_bytes().as_slice(), &[in_hurry, patience]].concat();
+            let flight = *opaque_key(&domain.effective, &flight).as_bytes();
+            inner.flights.join(flight)
+        } else {
+            let (lead, subscription) = inner.flights.alone();
+            Joined::Lead(lead, subscription)
+        };
+        match joined {
+            Joined::Follow(subscription) => stream.follow(subscription),
+            Joined::Lead(lead, subscription) => {
+                stream.wait_for(subscription);
+                let inner = Arc::clone(inner);
+                let own_ttl = inner.services.response_ttl(&caller.service);
+                let wait_max = inner.services.wait_max(&caller.service);
+                let journey = Journey {
+                    response_ttl: own_ttl.unwrap_or(inner.limits.response_ttl),
+                    inner,
+                    service: caller.service.clone(),
+                    request,
+                    domain,
+                    key,
+                    deadline,
+                    wait_max: wait_max.filter(|_| !is_unhurried),
+                    is_unhurried,
+                    quotas,
+                    stopwatch,
+                };
+                // Whoever joins later finds the flight in the trace of the request that began it.
+                match self.inner.model.clone() {
+                    Model::Own(backend) => tokio::spawn(trace::carried(journey.fly(backend, lead))),
+                    Model::Servers(servers) => {
+                        tokio::spawn(trace::carried(journey.ask(servers, lead)))
+                    }
+                };
+            }
+        }
+        Ok(stream)
+    }
+
+    /// A conversation as a prompt: the model's own text, where its template is here.
+    ///
+    /// # Errors
+    /// [`ProcessError::Unsuitable`] when the model's template refuses it.
+    pub fn conversation(&self, messages: Vec<ChatMessage>) -> Result<Prompt, ProcessError> {
+        match &self.inner.model {
+            Model::Own(backend) => backend.render_chat(&messages).map(Prompt::Rendered),
+            Model::Servers(_) => Ok(Prompt::Chat(messages)),
+        }
+    }
+
+    /// The model behind the path.
+    #[must_use]
+    pub fn model(&self) -> &ModelCard {
+        self.inner.model.card()
+    }
+
+    /// A short name for weights and numerics together; equal names answer equally.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        let digest = blake3::hash(&self.inner.model_identity).to_hex();
+        format!(
+            "fp_{}",
+            digest.as_str().chars().take(12).collect::<String>()
+        )
+    }
+
+    /// When the path came to life, in Unix seconds.
+    #[must_use]
+    pub fn started_unix_s(&self) -> u64 {
+        self.inner.started_unix_s
+    }
+
+    /// The time now, in Unix seconds, for answers that carry it.
+    #[must_use]
+    pub fn unix_s(&self) -> u64 {
+        self.inner.clock.unix().seconds()
+    }
+
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.inner.clock
+    }
+
+    /// What the settings say.
+    #[must_use]
+    pub fn limits(&self) -> ProcessLimits {
+        self.inner.limits
+    }
+
+    /// The services' own figures.
+    #[must_use]
+    pub fn services(&self) -> &Services {
+        &self.inner.services
+    }
+
+    /// The path's figures now.
+    #[must_use]
+    pub fn stats(&self) -> ProcessStats {
+        let inner = &self.inner;
+        let mut stats = inner.recorder.snapshot(inner.clock.now());
+        stats.generations_active = inner.admission.running();
+        stats.generations_queued = inner.admission.queued();
+        stats
+    }
+}
+
+impl Inner {
+    /// Where what is computed for a caller is counted, as long as each of its quotas has something left.
+    async fn quotas_of(&self, caller: &Caller) -> Result<Vec<Bucket>, ProcessError> {
+        if !self.limits.quotas {
+            return Ok(Vec::new());
+        }
+        let quotas = buckets(caller, Measure::Tokens);
+        for (client, rate) in &quotas {
+            if let Some(room_in) = self.store.charge(*client, *rate, 0).await {
+                return Err(ProcessError::QuotaUsedUp { room_in });
+            }
+        }
+        Ok(quotas)
+    }
+}
+
+/// A time by the binary digits of its seconds: two of one magnitude differ by less than a factor of two.
+fn magnitude(time: Duration) -> u8 {
+    let digits = u64::BITS - time.as_secs().leading_zeros();
+    u8::try_from(digits).unwrap_or(u8::MAX)
+}
+
+/// Everything about a model that changes its answers, as bytes: its served name, and what decides the
+/// contents of its blocks. Of servers nothing but the name is known.
+fn identity(model: &Model) -> Vec<u8> {
+    let name = model.card().name.as_bytes();
+    let inputs = match model {
+        Model::Own(backend) => backend.key_inputs(),
+        Model::Servers(_) => return [b"servers of ", name].concat(),
+    };
+    let KeyInputs {
+        weights,
+        adapter,
+        rope,
+        layout,
+        block_tokens,
+    } = inputs;
+    let mut identity = Vec::new();
+    for fixed in [weights, adapter, rope] {
+        identity.extend_from_slice(fixed);
+    }
+    identity.extend_from_slice(&layout.encode());
+    identity.extend_from_slice(&block_tokens.to_le_bytes());
+    // Last, because it alone has no fixed length.
+    identity.extend_from_slice(name);
+    identity
+}

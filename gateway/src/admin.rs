@@ -1,0 +1,12 @@
+//! The routes for operators: health, metrics, cluster operations, tokens, quotas, pins and cache tuning.
+
+pub(crate) mod cache;
+pub(crate) mod health;
+pub(crate) mod operate;
+pub(crate) mod pages;
+pub(crate) mod pins;
+pub(crate) mod policy;
+pub(crate) mod quotas;
+pub(crate) mod self_test;
+pub(crate) mod tokens;
+pub(crate) mod tune;

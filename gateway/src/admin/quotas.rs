@@ -1,0 +1,161 @@
+//! What each service may use of the cache, and what it uses: for operators. Nothing here decides who gives way.
+
+use axum::Json as Answer;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use ultrakv_cluster::{QuotaRecord, ServiceUse};
+use ultrakv_config::BlockEncoding;
+use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::extract::Json;
+use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::problem::Problem;
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::state::AppState;
+
+/// The routes of this family.
+pub(crate) fn router() -> OpenApiRouter<AppState> {
+    OpenApiRouter::new()
+        .routes(routes!(quotas))
+        .routes(routes!(set_quota, remove_quota))
+}
+
+/// Every service's quota and use.
+#[derive(Debug, Serialize, ToSchema)]
+struct QuotasAnswer {
+    /// One for each service; one for several where they share blocks.
+    #[schema(value_type = Vec<Object>)]
+    services: Vec<ServiceUse>,
+}
+
+/// What a service may use in the whole cluster; no limit where a field is absent.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct QuotaBody {
+    /// Bytes of blocks and entries.
+    bytes_max: Option<u64>,
+    /// Tokens of cached blocks.
+    tokens_max: Option<u64>,
+    /// Requests of all its clients together, a minute.
+    requests_per_minute_max: Option<u64>,
+    /// Bytes of hard-pinned blocks.
+    pinned_bytes_max: Option<u64>,
+}
+
+/// What each service may use in the cluster, and what it uses on this node.
+#[utoipa::path(get, path = "/v1/quotas", tag = "quotas",
+    responses((status = 200, description = "Quota and use of every service.", body = QuotasAnswer)))]
+async fn quotas(
+    State(state): State<AppState>,
+    _caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+) -> Result<Answer<QuotasAnswer>, Problem> {
+    let services = state.cluster.service_uses(deadline).await?;
+    Ok(Answer(QuotasAnswer { services }))
+}
+
+/// Gives a service a quota in place of the one that it had, from the settings too. What it has too much goes at once, its least recently
+/// used first.
+#[utoipa::path(put, path = "/v1/quotas/{service}", tag = "quotas",
+    params(("service" = String, Path, description = "The service's name.")),
+    request_body = QuotaBody,
+    responses(
+        (status = 200, description = "Quota and use of every service.", body = QuotasAnswer),
+        (status = 409, description = "There is no such service, or no block would fit.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn set_quota(
+    State(state): State<AppState>,
+    _caller: Caller,
+    Path(service): Path<String>,
+    AnswerBy(deadline): AnswerBy,
+    Json(body): Json<QuotaBody>,
+) -> Result<Answer<QuotasAnswer>, Problem> {
+    let quota = QuotaRecord {
+        bytes_max: body.bytes_max,
+        tokens_max: body.tokens_max,
+        requests_per_minute_max: body.requests_per_minute_max,
+        pinned_bytes_max: body.pinned_bytes_max,
+        ..QuotaRecord::default()
+    };
+    check_parts(&state, &service, &quota)?;
+    let cluster = &state.cluster;
+    cluster.quota_set(&service, Some(quota), deadline).await?;
+    tracing::info!(service, ?quota, "a quota was set");
+    let services = cluster.service_uses(deadline).await?;
+    Ok(Answer(QuotasAnswer { services }))
+}
+
+/// Takes a service's quota away; that of the settings holds again, if there is one.
+#[utoipa::path(delete, path = "/v1/quotas/{service}", tag = "quotas",
+    params(("service" = String, Path, description = "The service's name.")),
+    responses(
+        (status = 200, description = "Quota and use of every service.", body = QuotasAnswer),
+        (status = 409, description = "There is no such service.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn remove_quota(
+    State(state): State<AppState>,
+    _caller: Caller,
+    Path(service): Path<String>,
+    AnswerBy(deadline): AnswerBy,
+) -> Result<Answer<QuotasAnswer>, Problem> {
+    let cluster = &state.cluster;
+    cluster.quota_set(&service, None, deadline).await?;
+    tracing::info!(service, "a quota was taken away");
+    let services = cluster.service_uses(deadline).await?;
+    Ok(Answer(QuotasAnswer { services }))
+}
+
+/// Warns of quotas in the settings under which nothing could be kept.
+pub(crate) fn warn_of_small(state: &AppState) {
+    for (name, service) in &state.settings.services {
+        let quota = QuotaRecord {
+            bytes_max: service.bytes_max,
+            tokens_max: service.tokens_max,
+            ..QuotaRecord::default()
+        };
+        if let Err(problem) = check_parts(state, name, &quota) {
+            tracing::warn!(service = name, "services.{name}: {}", problem.detail());
+        }
+    }
+}
+
+/// Refuses a quota of which no shard's part holds a block of the model. Nothing at all is a quota, too.
+fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(), Problem> {
+    let known = state.settings.services.get(service);
+    // Who shares blocks adds up the quotas.
+    let is_alone = known.is_some_and(|service| service.share_group.is_none());
+    let Some(engine) = state.engine.as_ref().filter(|_| is_alone) else {
+        return Ok(());
+    };
+    let (info, parts) = (engine.info(), state.cluster.quota_parts());
+    let page_bytes = u64::from(state.settings.cache.page_bytes).max(1);
+    let payload_bytes = match state.cluster.storage(service).map(|it| it.encoding()) {
+        None | Some(BlockEncoding::Raw | BlockEncoding::Late { .. }) => info.block_bytes,
+        // How small they become is known of each block only when it is stored.
+        Some(BlockEncoding::Exact { .. } | BlockEncoding::Lossy { .. }) => 1,
+    };
+    let block_bytes = payload_bytes
+        .div_ceil(page_bytes)
+        .saturating_mul(page_bytes);
+    let block_tokens = u64::try_from(info.block_tokens).unwrap_or(u64::MAX);
+    for (field, given, block) in [
+        ("bytes_max", quota.bytes_max, block_bytes),
+        ("tokens_max", quota.tokens_max, block_tokens),
+    ] {
+        let least = parts.saturating_mul(block);
+        if given.is_some_and(|given| (1..least).contains(&given)) {
+            let told = format!(
+                "{field} must be 0 or at least {least}: a block takes {block}, and each of {parts} shards has an equal part of the quota"
+            );
+            return Err(Problem::new(StatusCode::CONFLICT, "quota_too_small", told)
+                .hint("give at least as much as the message says, or run nodes with fewer shards (cache.devices)")
+                .param(field));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,273 @@
+//! The cluster's tokens for operators: made, listed, revoked.
+//!
+//! A token is told once, in the answer that makes it; what is kept is its digest. It decides nothing about requests that bring one.
+
+use std::collections::BTreeSet;
+
+use axum::Json as Answer;
+use axum::extract::{Path, State};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::IntoResponse;
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+use ultrakv_cluster::{TokenDigest, TokenGrant, TokenRecord};
+use ultrakv_gateway_core::auth::{Caller, ScopeError, Word, tokens};
+use ultrakv_gateway_core::extract::Json;
+use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::problem::Problem;
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::state::AppState;
+
+/// How every token begins, so that people and scanners of leaked secrets know one when they see it.
+const PREFIX: &str = "ukv_";
+
+/// The longest name of a token.
+const NAME_CHARS_MAX: usize = 63;
+
+/// Scopes of one token, as the metadata bounds them.
+const SCOPES_MAX: usize = 64;
+
+/// The routes of this family.
+pub(crate) fn router() -> OpenApiRouter<AppState> {
+    OpenApiRouter::new()
+        .routes(routes!(list, create))
+        .routes(routes!(revoke))
+}
+
+/// What a new token is to allow.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct TokenBody {
+    /// What people call it: letters, digits, full stops, hyphens and underscores.
+    #[schema(example = "ci", max_length = 63)]
+    name: String,
+    /// `SERVICE:read` or `SERVICE:write`; `*` is every service, `admin` the admin door. `rate:100/minute`, `rate:200000tokens/day` and
+    /// `rate:1GiB/day` say how much it may be used, in the whole cluster; each of several holds.
+    #[schema(example = json!(["bul:write"]), min_items = 1, max_items = 64)]
+    scopes: Vec<String>,
+    /// How long it is good for; for ever when absent.
+    #[serde(default)]
+    #[schema(minimum = 1)]
+    expires_in_seconds: Option<u64>,
+}
+
+/// A token, without the token.
+#[derive(Debug, Serialize, ToSchema)]
+struct TokenAnswer {
+    /// The beginning of its digest.
+    #[schema(example = "9f86d081884c7d65")]
+    id: String,
+    /// What people call it.
+    #[schema(example = "ci")]
+    name: String,
+    /// What it allows.
+    scopes: BTreeSet<String>,
+    /// From when on it is refused; null for never.
+    expires_unix_ms: Option<u64>,
+    /// Whether its time is over.
+    expired: bool,
+}
+
+/// A new token: the only answer that ever holds it.
+#[derive(Debug, Serialize, ToSchema)]
+struct NewTokenAnswer {
+    /// The token itself.
+    #[schema(example = "ukv_0f3a…")]
+    token: String,
+    /// Everything else about it.
+    #[serde(flatten)]
+    about: TokenAnswer,
+    /// Whether this node's doors ask for tokens at all; without `auth.token_file` they do not.
+    enforced: bool,
+}
+
+/// Every token.
+#[derive(Debug, Serialize, ToSchema)]
+struct TokensAnswer {
+    /// By name.
+    tokens: Vec<TokenAnswer>,
+}
+
+/// Every token of the cluster, by name, without the tokens themselves. Those of a node's token file are not among them.
+#[utoipa::path(get, path = "/v1/tokens", tag = "tokens",
+    responses((status = 200, description = "Names, scopes and ends.", body = TokensAnswer)))]
+async fn list(State(state): State<AppState>, _caller: Caller) -> Answer<TokensAnswer> {
+    let tokens = state.cluster.tokens();
+    let tokens = tokens.iter();
+    let mut tokens: Vec<TokenAnswer> = tokens
+        .map(|(digest, record)| answer(&state, digest, record))
+        .collect();
+    tokens.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    Answer(TokensAnswer { tokens })
+}
+
+/// Makes a token. Every node that serves lets it in when this is answered; the answer is the only place that ever shows it.
+#[utoipa::path(post, path = "/v1/tokens", tag = "tokens",
+    request_body = TokenBody,
+    responses(
+        (status = 201, description = "The token.", body = NewTokenAnswer),
+        (status = 409, description = "There is a token of that name.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn create(
+    State(state): State<AppState>,
+    caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    Json(body): Json<TokenBody>,
+) -> Result<impl IntoResponse, Problem> {
+    let grant = body.grant(&state)?;
+    if state
+        .cluster
+        .tokens()
+        .values()
+        .any(|record| record.name == grant.name)
+    {
+        let told = format!("there is a token called {} already", grant.name);
+        return Err(Problem::new(StatusCode::CONFLICT, "token_exists", told)
+            .hint("revoke it first, or choose another name: two may be good at once while one replaces the other")
+            .param("name"));
+    }
+    let token = drawn()?;
+    let digest = TokenDigest(tokens::digest(&token));
+    state
+        .cluster
+        .token_set(digest, grant.clone(), deadline)
+        .await?;
+    tracing::info!(name = grant.name, by = %caller.identity, "a token was made");
+    let answer = NewTokenAnswer {
+        token,
+        about: TokenAnswer {
+            id: id(&digest),
+            name: grant.name,
+            scopes: grant.scopes,
+            expires_unix_ms: grant.expires_unix_ms,
+            expired: false,
+        },
+        enforced: !state.access.is_open(),
+    };
+    let unkept = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
+    Ok((StatusCode::CREATED, unkept, Answer(answer)))
+}
+
+/// Revokes a token: no node lets anybody in with it when this is answered.
+#[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "tokens",
+    params(("id" = String, Path, description = "The token's id, or its name where no other has it.")),
+    responses(
+        (status = 200, description = "What was revoked.", body = TokenAnswer),
+        (status = 404, description = "There is no such token.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+        (status = 409, description = "Several have this name.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+        (status = 504, description = "It was revoked, and some nodes may not know it yet; send it again.",
+            content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn revoke(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path(named): Path<String>,
+    AnswerBy(deadline): AnswerBy,
+) -> Result<Answer<TokenAnswer>, Problem> {
+    let tokens = state.cluster.tokens();
+    let mut meant = tokens
+        .iter()
+        .filter(|(digest, record)| record.name == named || id(digest) == named);
+    let (digest, record) = match (meant.next(), meant.next()) {
+        (Some(found), None) => found,
+        (Some(_), Some(_)) => {
+            let told = "several tokens have this name";
+            return Err(Problem::new(StatusCode::CONFLICT, "token_ambiguous", told)
+                .hint("name one by its id; /v1/tokens lists them"));
+        }
+        (None, _) => {
+            let told = "no token has this name or id";
+            return Err(Problem::not_found("no_such_token", told)
+                .hint("/v1/tokens lists them; a token of the token file is revoked by taking its line out"));
+        }
+    };
+    state.cluster.token_remove(*digest, deadline).await?;
+    tracing::info!(name = record.name, by = %caller.identity, "a token was revoked");
+    Ok(Answer(answer(&state, digest, record)))
+}
+
+impl TokenBody {
+    /// What the cluster is to keep of it.
+    fn grant(self, state: &AppState) -> Result<TokenGrant, Problem> {
+        let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        if !(1..=NAME_CHARS_MAX).contains(&self.name.len()) || !self.name.chars().all(plain) {
+            let told =
+                format!("a token's name is 1 to {NAME_CHARS_MAX} letters, digits, `.`, `-` or `_`");
+            return Err(Problem::bad_request("token_name", told)
+                .hint("such as ci or bul-2026")
+                .param("name"));
+        }
+        if !(1..=SCOPES_MAX).contains(&self.scopes.len()) {
+            let told = format!("a token has 1 to {SCOPES_MAX} scopes");
+            return Err(Problem::bad_request("scope_count", told)
+                .hint(ScopeError::HINT)
+                .param("scopes"));
+        }
+        let scope = |text: &String| {
+            let word: Word = text.parse().map_err(|error: ScopeError| {
+                Problem::bad_request(ScopeError::CODE, error.to_string())
+                    .hint(ScopeError::HINT)
+                    .param("scopes")
+            })?;
+            let scope = match &word {
+                Word::Scope(scope) if !scope.is_known(state.access.services()) => scope,
+                _ => return Ok(word.to_string()),
+            };
+            let told = format!("the service {} is not configured", scope.service());
+            Err(Problem::bad_request("service_unknown", told)
+                .hint("add it under services in the configuration, or name one that is there")
+                .param("scopes"))
+        };
+        let scopes = self.scopes.iter().map(scope).collect::<Result<_, _>>()?;
+        if self.expires_in_seconds == Some(0) {
+            return Err(Problem::bad_request(
+                "field_invalid",
+                "a token is good for at least a second",
+            )
+            .hint("leave expires_in_seconds out for a token without an end")
+            .param("expires_in_seconds"));
+        }
+        let now_ms = state.clock.unix().0;
+        let ends = |seconds: u64| now_ms.saturating_add(seconds.saturating_mul(1_000));
+        Ok(TokenGrant {
+            name: self.name,
+            scopes,
+            expires_unix_ms: self.expires_in_seconds.map(ends),
+        })
+    }
+}
+
+/// A new token of 256 random bits.
+fn drawn() -> Result<String, Problem> {
+    let mut secret = [0_u8; 32];
+    getrandom::fill(&mut secret).map_err(|error| {
+        tracing::error!(%error, "the system gives no random numbers");
+        Problem::internal("randomness")
+    })?;
+    Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(secret)))
+}
+
+fn id(digest: &TokenDigest) -> String {
+    let [a, b, c, d, e, f, g, h, ..] = digest.0;
+    format!("{:016x}", u64::from_be_bytes([a, b, c, d, e, f, g, h]))
+}
+
+fn answer(state: &AppState, digest: &TokenDigest, record: &TokenRecord) -> TokenAnswer {
+    let now_ms = state.clock.unix().0;
+    TokenAnswer {
+        id: id(digest),
+        name: record.name.clone(),
+        scopes: record.scopes.clone(),
+        expires_unix_ms: record.expires_unix_ms,
+        expired: record
+            .expires_unix_ms
+            .is_some_and(|ends_ms| ends_ms <= now_ms),
+    }
+}

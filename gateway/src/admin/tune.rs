@@ -1,0 +1,189 @@
+//! What operators change of a cache in use: how a service's blocks are stored, in the whole cluster; the limits and the order of
+//! eviction of the asked node, until it stops.
+//!
+//! Reads tell what holds now. Nothing here decides whether something may be had, nor what it costs.
+
+mod shape;
+
+use axum::Json as Answer;
+use axum::extract::State;
+use axum::http::StatusCode;
+use ultrakv_cache::PolicyKind;
+use ultrakv_config::{Strategy, closest};
+use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::extract::Json;
+use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::problem::Problem;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use self::shape::{
+    BudgetAnswer, BudgetBody, PolicyBody, PolicyChanged, ServiceNamed, StrategyAnswer, StrategyBody,
+};
+use crate::state::AppState;
+
+/// The routes of this family.
+pub(crate) fn router() -> OpenApiRouter<AppState> {
+    OpenApiRouter::new()
+        .routes(routes!(strategy, strategy_set))
+        .routes(routes!(budget, budget_set))
+        .routes(routes!(policy_set))
+}
+
+/// How a service's blocks are stored.
+#[utoipa::path(get, path = "/v1/services/{name}/strategy", tag = "policy",
+    params(("name" = String, Path, description = "The service.")),
+    responses(
+        (status = 200, description = "Its strategy, and what blocks become by it.", body = StrategyAnswer),
+        (status = 404, description = "There is no such service.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn strategy(
+    State(state): State<AppState>,
+    _caller: Caller,
+    ServiceNamed(name): ServiceNamed,
+) -> Result<Answer<StrategyAnswer>, Problem> {
+    known(&state, &name)?;
+    Ok(Answer(StrategyAnswer::of(&state, name)))
+}
+
+/// Has every node of the cluster store and evict a service's blocks as a strategy says; `null` is what each node's settings say.
+///
+/// It outlives restarts. Blocks that are there stay as they are and can be read, save where another loss is accepted from now on:
+/// those have keys of their own, and what was stored under the former ones ages out, or is found again when the strategy is changed
+/// back.
+#[utoipa::path(put, path = "/v1/services/{name}/strategy", tag = "policy",
+    params(("name" = String, Path, description = "The service.")),
+    request_body = StrategyBody,
+    responses(
+        (status = 200, description = "It holds on this node, and on the others some milliseconds later.", body = StrategyAnswer),
+        (status = 400, description = "There is no such strategy, or an option is out of its bounds.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+        (status = 404, description = "There is no such service.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+        (status = 409, description = "It cannot be had beside the settings of this node.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn strategy_set(
+    State(state): State<AppState>,
+    _caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    ServiceNamed(name): ServiceNamed,
+    Json(body): Json<StrategyBody>,
+) -> Result<Answer<StrategyAnswer>, Problem> {
+    known(&state, &name)?;
+    let strategy = body.strategy.as_deref().map(strategy_named).transpose()?;
+    let options = body.options()?;
+    let refuses = |own| state.settings.refuses_strategy(&name, own, options);
+    if let Some(refused) = strategy.and_then(refuses) {
+        let told = format!("{}: {}", refused.key, refused.reason);
+        return Err(Problem::new(StatusCode::CONFLICT, "strategy_refused", told)
+            .hint(refused.hint.unwrap_or_default())
+            .param("strategy"));
+    }
+    let order = strategy.map(|strategy| (strategy, options));
+    state.cluster.set_strategy(&name, order, deadline).await?;
+    tracing::info!(service = name, ?order, "a strategy was ordered");
+    Ok(Answer(StrategyAnswer::of(&state, name)))
+}
+
+/// The limits of this node, and how each shard stands to its part of them.
+#[utoipa::path(get, path = "/v1/budget", tag = "policy",
+    responses((status = 200, description = "Limits and use.", body = BudgetAnswer)))]
+async fn budget(
+    State(state): State<AppState>,
+    _caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+) -> Result<Answer<BudgetAnswer>, Problem> {
+    let shards = state.cluster.stats(deadline).await?;
+    Ok(Answer(BudgetAnswer::new(&state.cluster.budget(), &shards)))
+}
+
+/// Gives this node other limits, until it stops; what is absent stays, and entries keep their share of the bytes.
+///
+/// Blocks that no longer fit go at once, the least valuable first and no more than must; where readers hold more than that, the rest
+/// follows as they leave (`is_settled`). What never goes, hard pins and kept entries, refuses the change, and then nothing is lost.
+#[utoipa::path(put, path = "/v1/budget", tag = "policy",
+    request_body = BudgetBody,
+    responses(
+        (status = 200, description = "The new limits.", body = BudgetAnswer),
+        (status = 400, description = "They cannot be had while the node runs.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+        (status = 409, description = "Hard pins or kept entries take more.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn budget_set(
+    State(state): State<AppState>,
+    _caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    Json(body): Json<BudgetBody>,
+) -> Result<Answer<BudgetAnswer>, Problem> {
+    let budget = body.change(state.cluster.budget());
+    let is_settled = state.cluster.set_budget(budget, deadline).await?;
+    tracing::info!(
+        bytes = budget.bytes_max,
+        tokens = budget.tokens_max,
+        is_settled,
+        "the budget was changed"
+    );
+    let shards = state.cluster.stats(deadline).await?;
+    Ok(Answer(BudgetAnswer::new(&budget, &shards)))
+}
+
+/// Gives this node another order of eviction, until it stops.
+///
+/// Every block stays. The new policy is told of each whose service has no other order, the one that would have gone first earliest;
+/// what the old one had counted is gone.
+#[utoipa::path(put, path = "/v1/policy", tag = "policy",
+    request_body = PolicyBody,
+    responses(
+        (status = 200, description = "The policy that runs now.", body = PolicyChanged),
+        (status = 400, description = "There is no such policy.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn policy_set(
+    State(state): State<AppState>,
+    _caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    Json(body): Json<PolicyBody>,
+) -> Result<Answer<PolicyChanged>, Problem> {
+    let policy = PolicyKind::named(&body.policy).ok_or_else(|| {
+        let names = PolicyKind::all().map(|policy| policy.recipe().name);
+        no_such(
+            "policy",
+            "unknown_policy",
+            &body.policy,
+            &names.collect::<Vec<_>>(),
+        )
+    })?;
+    let blocks = state.cluster.set_policy(policy, deadline).await?;
+    let policy = policy.recipe().name;
+    tracing::info!(policy, blocks, "the order of eviction was changed");
+    Ok(Answer(PolicyChanged { policy, blocks }))
+}
+
+fn known(state: &AppState, service: &str) -> Result<(), Problem> {
+    let found = state.cluster.domain(service, None);
+    found.map(drop).map_err(|unknown| {
+        Problem::not_found(unknown.code(), unknown.to_string())
+            .hint("`/v1/cluster/status` lists the services")
+            .param("name")
+    })
+}
+
+fn strategy_named(name: &str) -> Result<Strategy, Problem> {
+    let names = Strategy::ALL.map(Strategy::name);
+    Strategy::named(name).ok_or_else(|| no_such("strategy", "unknown_strategy", name, &names))
+}
+
+/// A word that is none of those that there are.
+fn no_such(what: &'static str, code: &'static str, given: &str, names: &[&'static str]) -> Problem {
+    let all = names.join(", ");
+    let hint = match closest(given, names.iter().copied()) {
+        Some(near) => format!("did you mean `{near}`? Possible: {all}"),
+        None => format!("possible: {all}"),
+    };
+    Problem::bad_request(code, format!("there is no {what} named {given:?}"))
+        .hint(hint)
+        .param(what)
+}

@@ -1,0 +1,265 @@
+//! The shapes of what operators change of a cache in use, and of what they are told of it.
+
+use axum::extract::{FromRequestParts, Path};
+use axum::http::request::Parts;
+use serde::{Deserialize, Deserializer, Serialize};
+use ultrakv_actors::ShardReport;
+use ultrakv_cache::Budget;
+use ultrakv_config::{BlockEncoding, StrategyOptions};
+use ultrakv_gateway_core::problem::Problem;
+use utoipa::ToSchema;
+
+use crate::state::AppState;
+
+/// The service that a path names.
+pub(super) struct ServiceNamed(pub(super) String);
+
+impl<S: Send + Sync> FromRequestParts<S> for ServiceNamed {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+        let path = Path::<String>::from_request_parts(parts, state).await;
+        path.map(|Path(name)| Self(name)).map_err(|rejection| {
+            Problem::bad_request("path_invalid", rejection.body_text()).param("name")
+        })
+    }
+}
+
+/// How a service's blocks are to be stored. It replaces what was ordered before; an option that is absent is left to the strategy and the settings.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StrategyBody {
+    /// `lru`, `lfu`, `adaptive`, `compressed`, `quantized`, or `paged` where the node has small pages; null for what the settings say.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(example = "quantized")]
+    pub(super) strategy: Option<String>,
+    /// Whether blocks are made smaller without loss, under any strategy. Also `use_compression`.
+    #[serde(alias = "use_compression")]
+    compress: Option<bool>,
+    /// Whether blocks may lose what the service accepts, under any strategy. Also `use_quantization`.
+    #[serde(alias = "use_quantization")]
+    quantize: Option<bool>,
+    /// Bits of a number, 8 or 4, below which no block goes.
+    quantization_bits: Option<u32>,
+    /// Stored bytes over original bytes that are wanted, from 0.01 to 1.
+    compression_ratio: Option<f64>,
+    /// The relative error of the attention output that is accepted, from 0 to 1.
+    error_max: Option<f64>,
+    /// Blocks read ahead of a chain that is read piece by piece, up to 4 096. Also `prefetch_size`.
+    #[serde(alias = "prefetch_size")]
+    prefetch_blocks: Option<u32>,
+}
+
+impl StrategyBody {
+    /// What is said beside the strategy, within the bounds that it has in the settings.
+    pub(super) fn options(&self) -> Result<StrategyOptions, Problem> {
+        fn said(word: &str, value: Option<impl ToString>) -> Option<(&str, String)> {
+            Some((word, value?.to_string()))
+        }
+        let said = [
+            said("compress", self.compress),
+            said("quantize", self.quantize),
+            said("quantization_bits", self.quantization_bits),
+            said("compression_ratio", self.compression_ratio),
+            said("error_max", self.error_max),
+            said("prefetch_blocks", self.prefetch_blocks),
+        ];
+        let invalid = |told: String| {
+            Problem::bad_request("strategy_option_invalid", told).hint(
+                "options stand beside a strategy, and take what they take under `services.<name>`",
+            )
+        };
+        let options = StrategyOptions::parse(said.into_iter().flatten())
+            .map_err(|wrong| invalid(format!("{}: {}", wrong.key, wrong.reason)))?;
+        if self.strategy.is_none() && !options.is_empty() {
+            return Err(invalid("a strategy of null takes no options".to_owned()));
+        }
+        Ok(options)
+    }
+}
+
+/// How a service's blocks are stored.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct StrategyAnswer {
+    /// The service.
+    service: String,
+    /// Its strategy: what was ordered, or else what the settings of this node say of it or of all.
+    #[schema(example = "quantized")]
+    strategy: String,
+    /// Whether it was ordered while the cluster runs; else it is the settings' word.
+    is_ordered: bool,
+    /// What new blocks become: `raw`; `exact` or `lossy` at once; or `late`, which is raw while there is room for them.
+    #[schema(example = "lossy")]
+    stored: &'static str,
+    /// The rung furthest down that blocks may reach; null where they stay raw.
+    #[schema(example = "int8")]
+    coarsest: Option<&'static str>,
+    /// The relative error of the attention output that is accepted.
+    #[schema(example = 0.02)]
+    error_max: f64,
+    /// Blocks read ahead of a chain that is read piece by piece, at most; 0 also where this node reads none ahead.
+    #[schema(example = 16)]
+    prefetch_blocks: u32,
+}
+
+impl StrategyAnswer {
+    pub(super) fn of(state: &AppState, service: String) -> Self {
+        let settings = &state.settings;
+        let own = settings.services.get(&service).and_then(|it| it.strategy);
+        let settled = own.unwrap_or(settings.cache.strategy).name();
+        let ordered = state.cluster.strategy(&service);
+        let storage = state.cluster.storage(&service);
+        let (stored, coarsest, error_ppm) = match storage.map(|it| it.encoding()) {
+            None | Some(BlockEncoding::Raw) => ("raw", None, 0),
+            Some(BlockEncoding::Exact { coarsest }) => ("exact", Some(coarsest.name()), 0),
+            Some(BlockEncoding::Late {
+                error_ppm,
+                coarsest,
+            }) => ("late", Some(coarsest.name()), error_ppm),
+            Some(BlockEncoding::Lossy {
+                error_ppm,
+                coarsest,
+            }) => ("lossy", Some(coarsest.name()), error_ppm),
+        };
+        Self {
+            service,
+            is_ordered: ordered.is_some(),
+            strategy: ordered.unwrap_or_else(|| settled.to_owned()),
+            stored,
+            coarsest,
+            error_max: f64::from(error_ppm) / 1e6,
+            prefetch_blocks: storage.map_or(0, |it| it.prefetch_blocks()),
+        }
+    }
+}
+
+/// The limits of a node that are to be changed.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct BudgetBody {
+    /// Bytes of blocks and entries together.
+    #[serde(default)]
+    #[schema(example = 1_073_741_824)]
+    bytes: Option<u64>,
+    /// Tokens of blocks; null for bytes alone.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<u64>)]
+    tokens: Option<Option<u64>>,
+    /// The part of the bytes that entries may take.
+    #[serde(default)]
+    entry_bytes: Option<u64>,
+}
+
+/// A field that is there, be it null.
+fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<u64>>, D::Error> {
+    Option::deserialize(deserializer).map(Some)
+}
+
+impl BudgetBody {
+    /// The limits with what is to be changed of them.
+    pub(super) fn change(&self, budget: Budget) -> Budget {
+        let bytes_max = self.bytes.unwrap_or(budget.bytes_max);
+        let share = u128::from(budget.entry_bytes_max) * u128::from(bytes_max);
+        let share = share / u128::from(budget.bytes_max.max(1));
+        let entry_bytes_max = u64::try_from(share).unwrap_or(u64::MAX);
+        Budget {
+            bytes_max,
+            tokens_max: self.tokens.unwrap_or(budget.tokens_max),
+            entry_bytes_max: self.entry_bytes.unwrap_or(entry_bytes_max),
+            ..budget
+        }
+    }
+}
+
+/// The limits of a node.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct BudgetAnswer {
+    /// Bytes of blocks and entries together.
+    bytes: u64,
+    /// Tokens of blocks; null when bytes alone bind.
+    tokens: Option<u64>,
+    /// The part of the bytes that entries may take.
+    entry_bytes: u64,
+    /// Whether every shard is within its part. If not, readers hold more, and the rest follows as they leave.
+    is_settled: bool,
+    /// Each shard.
+    shards: Vec<ShardBudgetAnswer>,
+}
+
+/// How a shard stands to its part of the limits.
+#[derive(Debug, Serialize, ToSchema)]
+struct ShardBudgetAnswer {
+    /// Which shard.
+    shard: usize,
+    /// Used bytes.
+    used_bytes: u64,
+    /// Bytes that it may use now.
+    limit_bytes: u64,
+    /// Bytes that hard pins take.
+    pinned_bytes: u64,
+    /// Tokens of its blocks.
+    used_tokens: u64,
+}
+
+impl BudgetAnswer {
+    pub(super) fn new(budget: &Budget, shards: &[ShardReport]) -> Self {
+        let limits: u64 = shards.iter().map(|shard| shard.budget.bytes_max).sum();
+        let shards = shards.iter().map(|shard| ShardBudgetAnswer {
+            shard: shard.shard,
+            used_bytes: shard.usage.bytes,
+            limit_bytes: shard.budget.bytes_max,
+            pinned_bytes: shard.usage.pin_bytes,
+            used_tokens: shard.usage.tokens,
+        });
+        Self {
+            bytes: budget.bytes_max,
+            tokens: budget.tokens_max,
+            entry_bytes: budget.entry_bytes_max,
+            is_settled: limits == budget.bytes_max,
+            shards: shards.collect(),
+        }
+    }
+}
+
+/// The order of eviction that is to run.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PolicyBody {
+    /// The policy's name.
+    #[schema(example = "adaptive")]
+    pub(super) policy: String,
+}
+
+/// The order of eviction that runs now.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct PolicyChanged {
+    /// The policy's name.
+    #[schema(example = "adaptive")]
+    pub(super) policy: &'static str,
+    /// Blocks that it was told of.
+    pub(super) blocks: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_not_named_stays_and_entries_keep_their_share() {
+        let before = Budget {
+            tokens_max: Some(100),
+            ..Budget::of_bytes(1_000)
+        };
+        let check = |body: &str, expected: (u64, Option<u64>, u64)| {
+            let body: BudgetBody = serde_json::from_str(body).unwrap();
+            let after = body.change(before);
+            let found = (after.bytes_max, after.tokens_max, after.entry_bytes_max);
+            assert_eq!(found, expected);
+        };
+        check("{}", (1_000, Some(100), 250));
+        check(r#"{"bytes": 500}"#, (500, Some(100), 125));
+        check(r#"{"tokens": null}"#, (1_000, None, 250));
+        check(r#"{"tokens": 7, "entry_bytes": 1}"#, (1_000, Some(7), 1));
+        assert!(serde_json::from_str::<StrategyBody>("{}").is_err());
+    }
+}

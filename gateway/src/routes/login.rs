@@ -1,0 +1,83 @@
+//! Signing in with a name and a password, for a token that is good for an hour at every node.
+
+use std::fmt;
+
+use axum::extract::State;
+use axum::http::{HeaderValue, header};
+use axum::response::IntoResponse;
+use axum::{Extension, Json as Answer};
+use serde::{Deserialize, Serialize};
+use ultrakv_gateway_core::auth::{ClientAddress, Identity, session};
+use ultrakv_gateway_core::extract::Json;
+use ultrakv_gateway_core::problem::Problem;
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::state::AppState;
+
+/// The routes of this family.
+pub(crate) fn router() -> OpenApiRouter<AppState> {
+    OpenApiRouter::new().routes(routes!(login))
+}
+
+/// Who signs in.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct LoginBody {
+    /// A name of the user file.
+    #[schema(example = "ana", max_length = 1024)]
+    username: String,
+    /// Their password.
+    #[schema(format = Password, max_length = 1024)]
+    password: String,
+}
+
+impl fmt::Debug for LoginBody {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("LoginBody")
+    }
+}
+
+/// A token for the next hour.
+#[derive(Serialize, ToSchema)]
+struct LoginAnswer {
+    /// To be sent as `authorization: Bearer …`.
+    access_token: String,
+    /// Always `bearer`.
+    #[schema(example = "bearer")]
+    token_type: &'static str,
+    /// For how many seconds it is good.
+    #[schema(example = 3600)]
+    expires_in: u64,
+}
+
+/// Gives a token to whoever knows the password. Few are tried at a time, and ten wrong ones from one address make it wait.
+#[utoipa::path(post, path = "/api/v1/auth/login", tag = "auth",
+    request_body = LoginBody,
+    responses(
+        (status = 200, description = "A token for the next hour.", body = LoginAnswer),
+        (status = 401, description = "The name or the password is wrong.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+        (status = 404, description = "Nobody signs in here: `auth.user_file` is not set.",
+            content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn login(
+    State(state): State<AppState>,
+    Extension(ClientAddress(address)): Extension<ClientAddress>,
+    Json(body): Json<LoginBody>,
+) -> Result<impl IntoResponse, Problem> {
+    let LoginBody { username, password } = body;
+    let from = Identity::address(address);
+    let signed = state
+        .desk
+        .sign_in(&state.access, &from, username, password)
+        .await?;
+    let answer = LoginAnswer {
+        access_token: signed,
+        token_type: "bearer",
+        expires_in: session::SECONDS,
+    };
+    let unkept = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
+    Ok((unkept, Answer(answer)))
+}

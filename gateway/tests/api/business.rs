@@ -1,0 +1,301 @@
+//! The services of the house in their documented shapes.
+
+use std::time::Duration;
+
+use reqwest::{Method, RequestBuilder};
+use serde_json::{Value, json};
+
+use crate::fixture::{House, in_the_end, json, remembered, send, settings_with_services};
+
+async fn house() -> House {
+    House::open(settings_with_services(None)).await
+}
+
+/// Asks until the node keeps entries: on a starved machine it may lose the right to for a moment, and says so with 503.
+async fn ask(request: impl Fn() -> RequestBuilder) -> (u16, Value) {
+    for _ in 0..600 {
+        let (status, answer) = json(request()).await;
+        if status != 503 {
+            return (status, answer);
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    panic!("the node never kept entries");
+}
+
+async fn post(house: &House, service: &str, path: &str, body: Value) -> (u16, Value) {
+    ask(|| house.service(service, Method::POST, path).json(&body)).await
+}
+
+async fn get(house: &House, service: &str, path: &str) -> (u16, Value) {
+    ask(|| house.service(service, Method::GET, path)).await
+}
+
+#[track_caller]
+fn has(answer: &Value, fields: &[&str]) {
+    for field in fields {
+        assert!(answer.get(field).is_some(), "no {field} in {answer}");
+    }
+}
+
+#[tokio::test]
+async fn the_detector_answers_in_its_envelope_and_remembers() {
+    let house = house().await;
+    let service = "content_redundancy";
+    let text = "Más vale tarde que nunca. Más vale tarde que nunca.";
+    let (status, first) = post(&house, service, "/analyze", json!({"content": text})).await;
+    assert_eq!((status, &first["success"]), (200, &json!(true)), "{first}");
+    has(&first, &["data", "error", "timestamp"]);
+    let data = &first["data"];
+    has(
+        data,
+        &[
+            "content_hash",
+            "word_count",
+            "character_count",
+            "analysis_time",
+        ],
+    );
+    assert_eq!(
+        (&data["unique_words"], &data["redundancy_score"]),
+        (&json!(5), &json!(0.375))
+    );
+    assert_eq!(data["cache_hit"], false);
+    // The other family of paths is the same service, and so is what it remembers.
+    let again =
+        remembered(|| post(&house, service, "/api/v1/analyze", json!({"content": text}))).await;
+    assert_eq!(again["data"]["content_hash"], data["content_hash"]);
+
+    let both = json!({"text1": text, "text2": text});
+    let (_, similar) = post(&house, service, "/similarity", both).await;
+    assert_eq!(similar["data"]["similarity_score"], 1.0, "{similar}");
+    let quality = house.service(service, Method::POST, "/quality");
+    let quality = quality.header("accept-language", "es");
+    let (_, quality) = json(quality.json(&json!({"content": text}))).await;
+    let suggestions = quality["data"]["suggestions"].as_array().expect("a list");
+    assert!(
+        suggestions
+            .iter()
+            .any(|it| it.as_str().is_some_and(|it| it.contains("muy corto")))
+    );
+    let (status, short) = post(&house, service, "/analyze", json!({"content": "corto"})).await;
+    assert_eq!((status, &short["code"]), (400, &json!("text_too_short")));
+}
+
+#[tokio::test]
+async fn a_batch_does_its_jobs_and_is_found_again() {
+    let house = house().await;
+    let service = "content_redundancy";
+    let good = json!({"operation": "analyze", "input": {"content": "a text that is long enough"}});
+    let bad = json!({"operation": "quality", "input": {"content": "short"}});
+    let jobs = json!({"jobs": [good, bad]});
+    let (status, batch) = post(&house, service, "/batch/process", jobs).await;
+    assert_eq!(status, 200, "{batch}");
+    let data = &batch["data"];
+    assert_eq!(
+        (&data["completed"], &data["failed"]),
+        (&json!(1), &json!(1)),
+        "{batch}"
+    );
+    assert_eq!(data["results"][0]["result"]["word_count"], 6);
+    assert_eq!(data["results"][1]["error"]["code"], "text_too_short");
+    let id = data["batch_id"].as_str().expect("an id");
+    let (status, found) = get(&house, service, &format!("/batch/{id}")).await;
+    assert_eq!((status, &found), (200, &batch));
+    let (status, _) = get(&house, service, "/batch/none").await;
+    assert_eq!(status, 404);
+    let texts = json!({"texts": ["the first of the texts", "the second of the texts"]});
+    let (_, all) = post(&house, service, "/ai/batch", texts).await;
+    assert_eq!(
+        all["data"]["results"][1]["result"]["redundancy"]["word_count"], 5,
+        "{all}"
+    );
+}
+
+#[tokio::test]
+async fn gamma_writes_keeps_and_exports() {
+    let house = house().await;
+    let service = "gamma_app";
+    let wanted = json!({"content_type": "blog_post", "topic": "Prefix caching", "length": "short"});
+    let generate = "/api/v1/content/generate";
+    let (status, first) = post(&house, service, generate, wanted.clone()).await;
+    assert_eq!(status, 200, "{first}");
+    has(
+        &first,
+        &[
+            "success",
+            "content_id",
+            "content_type",
+            "title",
+            "content",
+            "metadata",
+        ],
+    );
+    has(
+        &first,
+        &[
+            "generated_at",
+            "processing_time",
+            "quality_score",
+            "suggestions",
+        ],
+    );
+    assert_eq!(first["cache_hit"], false);
+    let again = remembered(|| post(&house, service, generate, wanted.clone())).await;
+    assert_ne!(again["content_id"], first["content_id"]);
+    // What all prompts begin with is not computed again.
+    let other = |turn: usize| {
+        let topic = format!("Holidays {turn}");
+        let other = json!({"content_type": "email", "topic": topic, "length": "short"});
+        post(&house, service, generate, other)
+    };
+    let reused = |answer: &Value| answer["metadata"]["reused_tokens"].as_u64();
+    in_the_end(other, |it| reused(it).is_some_and(|tokens| tokens > 200)).await;
+
+    let id = first["content_id"].as_str().expect("an id");
+    let (status, told) = get(&house, service, &format!("/content/suggestions/{id}")).await;
+    assert!(status == 200 && told["suggestions"].is_array(), "{told}");
+    let file = first["export_urls"]["html"].as_str().expect("a path");
+    let file = send(house.service(service, Method::GET, file)).await;
+    assert_eq!(file.status(), 200);
+    assert!(
+        file.headers()["content-type"]
+            .to_str()
+            .is_ok_and(|it| it.starts_with("text/html"))
+    );
+    assert!(
+        file.text()
+            .await
+            .expect("a page")
+            .contains("Prefix caching")
+    );
+    let picture = format!("/content/file/{id}/png");
+    let (status, told) = get(&house, service, &picture).await;
+    assert_eq!((status, &told["code"]), (501, &json!("not_built")));
+}
+
+#[tokio::test]
+async fn people_join_and_leave_a_session() {
+    let house = house().await;
+    let service = "gamma_app";
+    let path = "/api/v1/collaboration/session";
+    let ask = |path: String| {
+        let house = &house;
+        async move { ask(|| house.service(service, Method::POST, &path)).await }
+    };
+    let (status, session) = ask(format!("{path}?project_id=p&session_name=s&user_id=ana")).await;
+    assert_eq!(status, 200, "{session}");
+    let here = format!("{path}/{}", session["id"].as_str().expect("an id"));
+    let joins = ["bea", "carl", "bea"].map(|user| ask(format!("{here}/join?user_id={user}")));
+    for (status, told) in futures::future::join_all(joins).await {
+        assert_eq!(status, 200, "{told}");
+    }
+    assert_eq!(ask(format!("{here}/leave?user_id=ana")).await.0, 200);
+    let (_, told) = get(&house, service, &format!("{here}/participants")).await;
+    let mut there: Vec<&str> = told["participants"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .filter_map(Value::as_str)
+        .collect();
+    there.sort_unstable();
+    assert_eq!(
+        there,
+        ["bea", "carl"],
+        "nobody is lost when several join at once"
+    );
+}
+
+#[tokio::test]
+async fn the_integration_system_tells_of_the_others_and_passes_requests_on() {
+    let house = house().await;
+    let service = "integration_system";
+    let gateway = |path: &str| format!("/api/v1/gateway{path}");
+    let (_, systems) = get(&house, service, &gateway("/systems")).await;
+    let gamma = &systems["systems"]["gamma_app"];
+    assert_ne!(gamma["status"], "offline", "{systems}");
+    has(gamma, &["name", "endpoint", "capabilities", "last_check"]);
+    assert_eq!(systems["offline_systems"], 0);
+    let (_, one) = get(&house, service, &gateway("/systems/content_redundancy")).await;
+    let operations = one["operations"].as_array().expect("a list");
+    assert!(operations.contains(&json!("similarity")), "{one}");
+
+    let wanted = json!({"target_system": "gamma_app", "endpoint": "/api/v1/content/types"});
+    let (status, routed) = post(&house, service, &gateway("/route"), wanted).await;
+    assert_eq!(
+        (status, &routed["status_code"]),
+        (200, &json!(200)),
+        "{routed}"
+    );
+    assert_eq!(routed["response"][0]["value"], "presentation");
+    let wanted = json!({"target_system": "gamma_app", "endpoint": "/content/typos"});
+    let (status, _) = post(&house, service, &gateway("/route"), wanted).await;
+    assert_eq!(status, 404);
+
+    let wanted = json!({
+        "source_system": "bul", "target_system": "content_redundancy", "operation": "analyze",
+        "data": {"content": "a text that is long enough"},
+    });
+    let (_, done) = post(&house, service, &gateway("/systems/route"), wanted).await;
+    assert_eq!(done["status"], "completed", "{done}");
+    assert_eq!(done["result"]["data"]["word_count"], 6);
+    let id = done["request_id"].as_str().expect("an id");
+    let (_, found) = get(&house, service, &gateway(&format!("/requests/{id}"))).await;
+    assert_eq!(
+        (&found["id"], &found["result"]),
+        (&json!(id), &done["result"])
+    );
+    let (_, last) = get(&house, service, &gateway("/requests?source_system=bul")).await;
+    assert_eq!(
+        (last.as_array().map(Vec::len), &last[0]["id"]),
+        (Some(1), &json!(id))
+    );
+    let (_, sums) = get(&house, service, &gateway("/statistics")).await;
+    assert_eq!(
+        sums["total_requests"], 2,
+        "what had no route was not passed on: {sums}"
+    );
+
+    let wanted = json!({"target_system": "bul", "endpoint": "/health"});
+    let (_, routed) = post(&house, service, &gateway("/route"), wanted).await;
+    assert_eq!(routed["response"]["service"], "bul", "{routed}");
+
+    let mounted = "/api/v1/content-redundancy/similarity";
+    let texts = json!({"text1": "one and the same text", "text2": "one and the same text"});
+    let (status, told) = post(&house, service, mounted, texts).await;
+    assert_eq!(
+        (status, &told["data"]["is_similar"]),
+        (200, &json!(true)),
+        "{told}"
+    );
+    let process = json!({"text": "Once upon a time", "max_length": 2});
+    let (status, told) = post(&house, service, "/api/v1/kv-cache/process", process).await;
+    assert_eq!((status, &told["success"]), (200, &json!(true)), "{told}");
+}
+
+#[tokio::test]
+async fn a_service_whose_actor_dies_takes_nobody_with_it() {
+    let house = house().await;
+    let actors = house.cluster().actors();
+    let mut paths = actors.into_iter().map(|actor| actor.path);
+    let path = paths.find(|path| path.ends_with("/gamma_app"));
+    assert!(house.kill(&path.expect("each service has an actor")));
+    let (status, _) = get(&house, "gamma_app", "/content/types").await;
+    assert_eq!(
+        status, 200,
+        "its requests need its actor for nothing but figures"
+    );
+    let well = async {
+        loop {
+            let (_, told) = get(&house, "integration_system", "/api/v1/gateway/systems").await;
+            let is = |name: &str, word: &str| told["systems"][name]["status"] == word;
+            assert!(!is("content_redundancy", "offline"), "{told}");
+            if !is("gamma_app", "offline") {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let within = tokio::time::timeout(Duration::from_secs(120), well).await;
+    assert!(within.is_ok(), "its supervisor starts it again");
+}

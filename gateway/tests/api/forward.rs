@@ -1,0 +1,196 @@
+//! A service of somebody else's behind a profile's route: what it is told, what callers get, and a system that lives elsewhere.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use axum::Json;
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use reqwest::Method;
+use serde_json::{Value, json};
+use ultrakv_config::TargetSettings;
+
+use crate::fixture::{House, audited, failure, json, send, settings_with_services};
+
+const PROFILE: &str = r#"
+name: catalogue
+title: {en: Catalogue, es: Catálogo}
+summary: {en: A service of somebody else., es: Un servicio de otros.}
+settings: {port: 8123}
+routes:
+  - route: GET /items/{item}
+    summary: {en: One item., es: Un artículo.}
+    query: {page: {type: integer}}
+    action: forward
+    with: {target: shop, path: "/v2/{item}", fresh: 1h}
+  - route: POST /items/{item}
+    summary: {en: Changes one., es: Cambia uno.}
+    body: {price: {type: integer, required: true}}
+    action: forward
+    with: {target: shop, path: "/v2/{item}"}
+  - route: GET /nowhere
+    summary: {en: Nothing., es: Nada.}
+    action: forward
+    with: {target: nobody, path: /}
+"#;
+
+/// Longer than the busiest machine takes.
+const WITHIN: Duration = Duration::from_secs(120);
+const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-";
+
+/// Tells what it was asked, and how often.
+async fn shop(State(asked): State<Arc<AtomicUsize>>, request: Request) -> Response {
+    if request.uri().path() == "/v2/locked" {
+        let cookie = [("set-cookie", "session=1")];
+        let told = Json(json!({"detail": "not for you"}));
+        return (StatusCode::FORBIDDEN, cookie, told).into_response();
+    }
+    let number = asked.fetch_add(1, Ordering::SeqCst) + 1;
+    let (head, body) = request.into_parts();
+    let body = axum::body::to_bytes(body, 1 << 16).await.expect("a body");
+    let told = |name: &str| {
+        let value = head.headers.get(name);
+        value.map(|value| value.to_str().expect("text").to_owned())
+    };
+    Json(json!({
+        "number": number,
+        "method": head.method.as_str(),
+        "uri": head.uri.to_string(),
+        "body": String::from_utf8_lossy(&body),
+        "trace": told("traceparent"),
+        "id": told("x-request-id"),
+        "token": told("authorization").or_else(|| told("x-api-key")),
+    }))
+    .into_response()
+}
+
+async fn house() -> House {
+    house_with(None).await
+}
+
+/// A house with a shop behind it, that writes its refusals there.
+async fn house_with(audit: Option<PathBuf>) -> House {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+    let listener = listener.expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("its address"));
+    let router = Router::new().fallback(shop).with_state(Arc::default());
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    let folder = tempfile::tempdir().expect("a folder");
+    std::fs::write(folder.path().join("catalogue.yaml"), PROFILE).expect("written");
+    let mut settings = settings_with_services(Some(folder.path()));
+    settings.audit.file = audit;
+    let shop = TargetSettings {
+        url: Some(url.parse().expect("a URL")),
+        system: true,
+        ..TargetSettings::default()
+    };
+    let closed = TargetSettings {
+        system: false,
+        ..shop.clone()
+    };
+    settings.outbound.targets.insert("shop".to_owned(), shop);
+    settings.outbound.targets.insert("vault".to_owned(), closed);
+    House::open(settings).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_route_may_be_another_service_behind_the_cache() {
+    let house = house().await;
+    let get = |path: &str| house.service("catalogue", Method::GET, path);
+    let first = get("/items/a%20b%3Fc?page=2").header("x-api-key", "for-this-door-only");
+    let first = first.header("traceparent", format!("{TRACE}b7ad6b7169203331-01"));
+    let (_, first) = json(first.header("x-request-id", "r-1")).await;
+    assert_eq!(first["uri"], "/v2/a%20b%3Fc?page=2");
+    let trace = first["trace"].as_str().expect("a trace");
+    assert!(trace.starts_with(TRACE), "{trace}");
+    assert_eq!(first["id"], "r-1");
+    assert_eq!(first["token"], Value::Null);
+
+    // A look-up that a busy machine gives up is a miss, and the shop is asked again.
+    let mut told = vec![first["number"].clone()];
+    let kept = async {
+        loop {
+            let again = send(get("/items/a%20b%3Fc?page=2")).await;
+            let is_hit = again.headers()["cache-status"] == "ultrakv; hit";
+            let again: Value = again.json().await.expect("JSON");
+            if is_hit {
+                return again["number"].clone();
+            }
+            told.push(again["number"].clone());
+        }
+    };
+    let kept = tokio::time::timeout(WITHIN, kept).await;
+    let kept = kept.expect("an answer from the cache");
+    assert!(told.contains(&kept), "{kept} is not among {told:?}");
+
+    let change = house.service("catalogue", Method::POST, "/items/x");
+    let (_, changed) = json(change.json(&json!({"price": 5}))).await;
+    assert_eq!(
+        (&changed["uri"], &changed["body"]),
+        (&json!("/v2/x"), &json!("{\"price\":5}"))
+    );
+
+    let secret = failure(get("/items/x%2Fsecret")).await;
+    assert_eq!(secret, (400, "field_invalid".to_owned()));
+    let nobody = failure(get("/nowhere")).await;
+    assert_eq!(nobody, (404, "target_unknown".to_owned()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_the_other_server_refuses_is_not_written_down_as_our_refusal() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let log = folder.path().join("audit.log");
+    let house = house_with(Some(log.clone())).await;
+    let ask = || house.service("catalogue", Method::GET, "/items/locked");
+    let theirs = send(ask()).await;
+    assert_eq!(theirs.status(), 403);
+    assert!(!theirs.headers().contains_key("set-cookie"));
+    let ours = failure(ask().header("x-ultrakv-service", "default")).await;
+    assert_eq!(ours, (403, "service_mismatch".to_owned()));
+    assert!(house.close().await, "nothing was cut off");
+
+    let written = audited(&log, 1).await;
+    assert_eq!(written.lines().count(), 1, "{written}");
+    assert!(written.contains("service_mismatch"), "{written}");
+}
+
+#[tokio::test]
+async fn a_profile_that_would_pass_on_tokens_keeps_the_node_from_starting() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let profile = PROFILE.replace("fresh: 1h", "headers: [accept, Authorization]");
+    std::fs::write(folder.path().join("catalogue.yaml"), profile).expect("written");
+    let settings = settings_with_services(Some(folder.path()));
+    let Err(error) = House::try_open(settings, Vec::new()).await else {
+        panic!("it was taken");
+    };
+    let told = error.to_string();
+    assert!(told.contains("catalogue.yaml:7: "), "{told}");
+    assert!(told.contains("`Authorization` stays here"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_system_may_live_elsewhere_where_its_target_says_so() {
+    let house = house().await;
+    let ask = |system: &str| {
+        let request = house.service("integration_system", Method::POST, "/api/v1/gateway/route");
+        let body = json!({"target_system": system, "endpoint": "/stock", "data": {"of": "x"}});
+        json(request.json(&body))
+    };
+    let (status, told) = ask("shop").await;
+    assert_eq!((status, &told["status_code"]), (200, &json!(200)), "{told}");
+    assert_eq!(told["response"]["uri"], "/stock?of=x");
+    let (status, refused) = ask("vault").await;
+    assert_eq!((status, &refused["code"]), (404, &json!("system_unknown")));
+    let request = house.service("integration_system", Method::POST, "/api/v1/gateway/route");
+    let part = json!({"target_system": "shop", "endpoint": "/stock/x", "method": "PATCH", "data": {"price": 5}});
+    let (_, told) = json(request.json(&part)).await;
+    let told = &told["response"];
+    assert_eq!(
+        (&told["method"], &told["body"]),
+        (&json!("PATCH"), &json!("{\"price\":5}"))
+    );
+}

@@ -1,0 +1,164 @@
+//! Doors that speak HTTPS, and certificates that change while they are open.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use reqwest::{Certificate, Client, Identity};
+use ultrakv_config::Settings;
+
+use crate::fixture::{House, settings};
+
+/// Longer than a change of files takes to be noticed; a test that reaches it has failed.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// An authority, and a folder for what it signs.
+struct Authority {
+    issuer: CertifiedIssuer<'static, KeyPair>,
+}
+
+impl Authority {
+    fn new() -> Self {
+        let mut params = CertificateParams::new(Vec::new()).expect("no names");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().expect("a key");
+        Self {
+            issuer: CertifiedIssuer::self_signed(params, key).expect("an authority"),
+        }
+    }
+
+    /// A certificate for `name` and its key.
+    fn issue(&self, name: &str) -> (String, String) {
+        let key = KeyPair::generate().expect("a key");
+        let params = CertificateParams::new(vec![name.to_owned()]).expect("a name");
+        let cert = params.signed_by(&key, &self.issuer).expect("signed");
+        (cert.pem(), key.serialize_pem())
+    }
+
+    /// A client that believes this authority and no other.
+    fn client(&self, identity: Option<&(String, String)>) -> Client {
+        let pem = self.issuer.pem();
+        let trusted = Certificate::from_pem(pem.as_bytes()).expect("a certificate");
+        // One connection a request, so that each sees the certificate of its time.
+        let mut client = Client::builder()
+            .no_proxy()
+            .pool_max_idle_per_host(0)
+            .tls_certs_only([trusted]);
+        if let Some((cert, key)) = identity {
+            let both = format!("{cert}{key}");
+            client = client.identity(Identity::from_pem(both.as_bytes()).expect("an identity"));
+        }
+        client.build().expect("a client")
+    }
+}
+
+fn write(folder: &Path, (cert, key): &(String, String)) -> (PathBuf, PathBuf) {
+    let paths = (folder.join("door.pem"), folder.join("door.key"));
+    fs::write(&paths.0, cert).expect("written");
+    fs::write(&paths.1, key).expect("written");
+    paths
+}
+
+/// Settings with TLS at the main door.
+fn with_tls(folder: &Path, pair: &(String, String)) -> Settings {
+    let mut settings = settings();
+    let (cert, key) = write(folder, pair);
+    (settings.http.tls_cert, settings.http.tls_key) = (Some(cert), Some(key));
+    settings
+}
+
+fn url(house: &House) -> String {
+    format!("https://localhost:{}/health", house.http_address().port())
+}
+
+#[tokio::test]
+async fn certificates_are_read_again_and_open_connections_go_on() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (first, second) = (Authority::new(), Authority::new());
+    let house = House::open(with_tls(folder.path(), &first.issue("localhost"))).await;
+    let url = url(&house);
+    let pem = first.issuer.pem();
+    let trusted = Certificate::from_pem(pem.as_bytes()).expect("a certificate");
+    let staying = Client::builder().no_proxy().tls_certs_only([trusted]);
+    let staying = staying.build().expect("a client");
+    let health = async |client: &Client| {
+        let answer = client.get(&url).send().await?;
+        answer.text().await
+    };
+    assert!(
+        health(&staying)
+            .await
+            .expect("an answer")
+            .contains("healthy")
+    );
+    assert!(
+        health(&second.client(None)).await.is_err(),
+        "another authority"
+    );
+
+    write(folder.path(), &second.issue("localhost"));
+    let renewed = async {
+        while health(&second.client(None)).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, renewed)
+        .await
+        .expect("the new certificate is shown");
+    assert!(
+        health(&first.client(None)).await.is_err(),
+        "a new connection"
+    );
+    let kept = health(&staying).await.expect("the old connection goes on");
+    assert!(kept.contains("healthy"));
+}
+
+#[tokio::test]
+async fn a_door_may_ask_its_clients_for_certificates() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (doors, clients) = (Authority::new(), Authority::new());
+    let mut settings = with_tls(folder.path(), &doors.issue("localhost"));
+    let authorities = folder.path().join("clients.pem");
+    fs::write(&authorities, clients.issuer.pem()).expect("written");
+    settings.http.tls_client_ca = Some(authorities);
+    let house = House::open(settings).await;
+    let url = url(&house);
+    let ask = async |identity: Option<&(String, String)>| {
+        let answer = doors.client(identity).get(&url).send().await;
+        answer.is_ok_and(|answer| answer.status() == 200)
+    };
+    assert!(!ask(None).await, "nothing was shown");
+    assert!(
+        !ask(Some(&doors.issue("ana"))).await,
+        "of another authority"
+    );
+    assert!(ask(Some(&clients.issue("ana"))).await);
+}
+
+#[tokio::test]
+async fn plain_http_is_told_what_the_door_speaks() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let authority = Authority::new();
+    let house = House::open(with_tls(folder.path(), &authority.issue("localhost"))).await;
+    let answer = crate::fixture::failure(house.http(reqwest::Method::GET, "/health")).await;
+    assert_eq!(answer, (400, "tls_expected".to_owned()));
+}
+
+#[tokio::test]
+async fn files_that_do_not_fit_together_keep_the_door_shut() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let authority = Authority::new();
+    let (cert, _) = authority.issue("localhost");
+    let (_, key) = authority.issue("localhost");
+    let code = async |pair: (String, String)| {
+        let settings = with_tls(folder.path(), &pair);
+        match House::try_open(settings, Vec::new()).await {
+            Ok(_) => panic!("the door opened"),
+            Err(error) => error.code(),
+        }
+    };
+    assert_eq!(code((cert.clone(), key.clone())).await, "tls_refused");
+    assert_eq!(code((cert, "nothing".to_owned())).await, "tls_file");
+    assert_eq!(code((String::new(), key)).await, "tls_file");
+}

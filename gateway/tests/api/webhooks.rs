@@ -1,0 +1,438 @@
+//! Others are told that tasks have ended: signed, again when they did not take it, and so that operators can see it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use reqwest::Method;
+use serde_json::{Value, json as body};
+use tokio::sync::mpsc;
+use ultrakv_config::TargetSettings;
+
+use crate::fixture::{House, json, once_it_keeps_entries, settings_with_services};
+
+/// Longer than the busiest machine takes.
+const WITHIN: Duration = Duration::from_secs(120);
+
+/// Where nobody answers.
+const STUCK: &str = "/stuck";
+
+/// What a receiver was sent.
+struct Message {
+    path: String,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+/// A receiver that is not ready for its first message.
+#[derive(Clone)]
+struct Hooks {
+    told: mpsc::UnboundedSender<Message>,
+    is_ready: Arc<AtomicBool>,
+    /// Messages that were given up because nobody answered.
+    given_up: Arc<AtomicUsize>,
+}
+
+/// Counts when it is dropped.
+struct GivenUp(Arc<AtomicUsize>);
+
+impl Drop for GivenUp {
+    fn drop(&mut self) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+async fn take(State(hooks): State<Hooks>, uri: Uri, headers: HeaderMap, body: Bytes) -> StatusCode {
+    let path = uri.path().to_owned();
+    let is_stuck = path.ends_with(STUCK);
+    let message = Message {
+        path,
+        headers,
+        body,
+    };
+    hooks.told.send(message).expect("heard");
+    if is_stuck {
+        let _waits = GivenUp(hooks.given_up);
+        std::future::pending::<()>().await;
+    }
+    if hooks.is_ready.swap(true, Ordering::SeqCst) {
+        StatusCode::NO_CONTENT
+    } else {
+        StatusCode::INTERNAL_SERVER_ERROR
+    }
+}
+
+impl Message {
+    fn header(&self, name: &str) -> &str {
+        let value = self.headers.get(name).unwrap_or_else(|| panic!("{name}"));
+        value.to_str().expect("text")
+    }
+
+    /// Checks the signature as the book says, and reads the message.
+    fn checked(&self, secret: &[u8]) -> Value {
+        let (id, sent) = (self.header("webhook-id"), self.header("webhook-timestamp"));
+        let mut said = format!("{id}.{sent}.").into_bytes();
+        said.extend_from_slice(&self.body);
+        let signature = self.header("webhook-signature").strip_prefix("v1,");
+        let signature = STANDARD.decode(signature.expect("version 1"));
+        let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
+        hmac::verify(&key, &said, &signature.expect("base64")).expect("our signature");
+        serde_json::from_slice(&self.body).expect("JSON")
+    }
+}
+
+/// A house whose service `bul` tells a receiver of its tasks.
+async fn house(secret: &[u8]) -> (House, mpsc::UnboundedReceiver<Message>) {
+    house_with(secret, Arc::default(), None).await
+}
+
+async fn house_with(
+    secret: &[u8],
+    given_up: Arc<AtomicUsize>,
+    token_file: Option<PathBuf>,
+) -> (House, mpsc::UnboundedReceiver<Message>) {
+    let (told, heard) = mpsc::unbounded_channel();
+    let hooks = Hooks {
+        told,
+        is_ready: Arc::default(),
+        given_up,
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+    let listener = listener.expect("a port");
+    let url = format!(
+        "http://{}/hooks",
+        listener.local_addr().expect("its address")
+    );
+    let router = Router::new().fallback(take).with_state(hooks);
+    tokio::spawn(async move { axum::serve(listener, router).await });
+
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("secret");
+    std::fs::write(&file, format!("whsec_{}\n", STANDARD.encode(secret))).expect("written");
+    let target = TargetSettings {
+        url: Some(url.parse().expect("a URL")),
+        secret_file: Some(file),
+        system: true,
+        ..TargetSettings::default()
+    };
+    let mut settings = settings_with_services(None);
+    settings.auth.token_file = token_file;
+    settings.outbound.targets.insert("hooks".to_owned(), target);
+    let bul = settings.services.get_mut("bul").expect("a service");
+    bul.webhook = Some("hooks".to_owned());
+    (House::open(settings).await, heard)
+}
+
+async fn next(heard: &mut mpsc::UnboundedReceiver<Message>) -> Message {
+    let message = tokio::time::timeout(WITHIN, heard.recv()).await;
+    message.expect("in time").expect("the receiver lives")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
+    let secret = [7; 32];
+    let (house, mut heard) = house(&secret).await;
+    let order = body!({"query": "A plan that nobody else reads", "max_length": 4});
+    let queued =
+        once_it_keeps_entries(|| house.service("bul", Method::POST, "/query").json(&order));
+    let queued = queued.await;
+    let request_id = queued.headers()["x-request-id"].clone();
+    let queued: Value = queued.json().await.expect("JSON");
+    let id = queued["task_id"].as_str().expect("a task");
+
+    let (first, second) = (next(&mut heard).await, next(&mut heard).await);
+    let told = first.checked(&secret);
+    assert_eq!(told, second.checked(&secret), "the same message again");
+    assert_eq!(first.header("webhook-id"), id);
+    assert_eq!(second.header("webhook-id"), id);
+    assert_eq!(second.headers["x-request-id"], request_id);
+    assert!(second.headers.contains_key("traceparent"));
+    assert_eq!(told["type"], "task.completed");
+    assert_eq!(told["data"]["service"], "bul");
+    assert_eq!(told["data"]["task_id"], id);
+    assert!(!told.to_string().contains("nobody else"), "{told}");
+
+    let seen = async {
+        loop {
+            let (status, seen) = json(house.admin(Method::GET, "/v1/webhooks")).await;
+            let service = &seen["services"][0];
+            // It is counted before it is taken off the list of those that wait.
+            if status == 200 && service["delivered"] == 1 && service["waiting"] == 0 {
+                return service.clone();
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let seen = tokio::time::timeout(WITHIN, seen).await.expect("delivered");
+    assert_eq!(
+        (&seen["service"], &seen["target"]),
+        (&body!("bul"), &body!("hooks"))
+    );
+    assert_eq!(seen["failed"], 0);
+    let delivery = &seen["deliveries"][0];
+    assert_eq!(
+        (&delivery["id"], &delivery["event"]),
+        (&body!(id), &told["type"])
+    );
+    assert_eq!(
+        (&delivery["status"], &delivery["attempts"]),
+        (&body!("completed"), &body!(2))
+    );
+    let refusal = delivery["last_error"]
+        .as_str()
+        .expect("why it was sent again");
+    assert!(refusal.contains("500"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notifications_of_workflows_are_signed_too() {
+    let secret = [9; 24];
+    let (house, mut heard) = house(&secret).await;
+    let ask = async |path: &str, sent: &Value| {
+        let asked = once_it_keeps_entries(|| {
+            house
+                .service("business_agents", Method::POST, path)
+                .json(sent)
+        });
+        let answer: Value = asked.await.json().await.expect("JSON");
+        answer
+    };
+    let step = body!({
+        "name": "tell", "step_type": "notification",
+        "parameters": {"target": "hooks", "message": "It is done."},
+    });
+    let definition = body!({"name": "Tell", "steps": [step]});
+    let kept = ask("/business-agents/workflows", &definition).await;
+    let workflow = kept["workflow_id"].as_str().expect("a workflow");
+    let path = format!("/business-agents/workflows/{workflow}/execute");
+    ask(&path, &body!({})).await;
+
+    let (first, second) = (next(&mut heard).await, next(&mut heard).await);
+    assert_eq!(first.checked(&secret)["message"], "It is done.");
+    assert_eq!(second.checked(&secret)["message"], "It is done.");
+    let name = first.header("webhook-id");
+    assert!(name.starts_with("msg_"), "{name}");
+    assert_eq!(second.header("webhook-id"), name);
+}
+
+/// A request that needs entries, and its answer.
+async fn ask(house: &House, service: &str, request: (Method, &str), sent: &Value) -> (u16, Value) {
+    let (method, path) = request;
+    let asked = || {
+        let asked = house.service(service, method.clone(), path);
+        if sent.is_null() {
+            asked
+        } else {
+            asked.json(sent)
+        }
+    };
+    let answer = once_it_keeps_entries(asked).await;
+    let status = answer.status().as_u16();
+    (status, answer.json().await.expect("JSON"))
+}
+
+/// What registers the receiver, at a place of its own.
+async fn wish(house: &House) -> Value {
+    let (_, targets) = json(house.admin(Method::GET, "/v1/outbound")).await;
+    let url = targets["targets"][0]["url"].as_str().expect("a URL");
+    body!({"url": format!("{url}/mine"), "events": ["task.completed"], "secret": "webhook-secret"})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whoever_registers_is_told_of_all_that_its_door_leads_to_until_it_is_removed() {
+    let (house, mut heard) = house(&[7; 32]).await;
+    let (gateway, path) = ("integration_system", "/api/v1/webhooks");
+    let mut wanted = wish(&house).await;
+    let url = wanted["url"].as_str().expect("a URL").to_owned();
+    wanted["url"] = body!(format!("{url}?key=secret"));
+    let (status, registered) = ask(&house, gateway, (Method::POST, path), &wanted).await;
+    assert_eq!(status, 201, "{registered}");
+    let services = registered["services"].as_array().expect("services");
+    assert!(services.contains(&body!("export_ia")), "{registered}");
+
+    let content = body!({"title": "Hours", "sections": [{"content": "Never on Sundays."}]});
+    let order = body!({"content": content, "format": "txt"});
+    let export = (Method::POST, "/api/v1/export");
+    let (_, queued) = ask(&house, "export_ia", export, &order).await;
+    let (first, second) = (next(&mut heard).await, next(&mut heard).await);
+    let told = first.checked(b"webhook-secret");
+    assert_eq!(told, second.checked(b"webhook-secret"), "again");
+    assert_eq!(first.header("webhook-id"), second.header("webhook-id"));
+    assert_eq!(told["type"], "task.completed");
+    assert_eq!(told["data"]["task_id"], queued["task_id"]);
+
+    let nothing = Value::Null;
+    let (_, listed) = ask(&house, gateway, (Method::GET, path), &nothing).await;
+    assert_eq!(listed["webhooks"], body!([registered]));
+    let (_, elsewhere) = ask(&house, "export_ia", (Method::GET, path), &nothing).await;
+    assert_eq!(elsewhere["webhooks"], body!([]), "not its own");
+    let (_, seen) = json(house.admin(Method::GET, "/v1/webhooks")).await;
+    assert!(!seen.to_string().contains("secret"), "{seen}");
+    let services = seen["services"].as_array().expect("services");
+    let export = services.iter().find(|it| it["service"] == "export_ia");
+    let told = body!([{
+        "webhook_id": registered["webhook_id"], "url": url,
+        "created_by": "address 127.0.0.1", "created_at": registered["created_at"],
+    }]);
+    assert_eq!(export.expect("its service")["registered"], told);
+    let id = registered["webhook_id"].as_str().expect("a name");
+    let path = format!("{path}/{id}");
+    for expected in [200, 404] {
+        let (status, told) = ask(&house, gateway, (Method::DELETE, &path), &nothing).await;
+        assert_eq!(status, expected, "{told}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_remove_what_callers_have_registered() {
+    let (house, _heard) = house(&[7; 32]).await;
+    let wanted = wish(&house).await;
+    let (_, made) = ask(&house, "bul", (Method::POST, "/webhooks"), &wanted).await;
+    let id = made["webhook_id"].as_str().expect("a name");
+    let path = format!("/v1/webhooks/{id}");
+    for expected in [200, 404] {
+        let removed = once_it_keeps_entries(|| house.admin(Method::DELETE, &path)).await;
+        assert_eq!(removed.status(), expected);
+    }
+    let listed = ask(&house, "bul", (Method::GET, "/webhooks"), &Value::Null);
+    assert_eq!(listed.await.1["webhooks"], body!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_webhook_ends_with_the_token_that_it_was_registered_with() {
+    const ADMIN: &str = "admin-token-0123456789";
+    const BUL: &str = "bul-token-0123456789";
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("tokens");
+    std::fs::write(&file, format!("admin {ADMIN}\nbul {BUL}\n")).expect("written");
+    let (house, mut heard) = house_with(&[7; 32], Arc::default(), Some(file)).await;
+    let admin = |method, path: &str| house.admin(method, path).bearer_auth(ADMIN);
+    let bul = async |token: &str, path: &str, sent: &Value| {
+        let asked = || house.service("bul", Method::POST, path).bearer_auth(token);
+        let answer = once_it_keeps_entries(|| asked().json(sent)).await;
+        assert!(answer.status().is_success(), "{}", answer.status());
+        answer.json::<Value>().await.expect("JSON")
+    };
+    let guest = body!({"name": "guest", "scopes": ["bul:write"]});
+    let (_, guest) = json(admin(Method::POST, "/v1/tokens").json(&guest)).await;
+    let (_, targets) = json(admin(Method::GET, "/v1/outbound")).await;
+    let url = targets["targets"][0]["url"].as_str().expect("a URL");
+    let wanted = body!({
+        "url": format!("{url}/guest"), "events": ["task.completed"], "secret": "webhook-secret",
+    });
+    let token = guest["token"].as_str().expect("a token");
+    let made = bul(token, "/webhooks", &wanted).await;
+    let (status, _) = json(admin(Method::DELETE, "/v1/tokens/guest")).await;
+    assert_eq!(status, 200);
+
+    bul(BUL, "/query", &body!({"query": "A plan", "max_length": 4})).await;
+    let failed = async {
+        loop {
+            let (_, seen) = json(admin(Method::GET, "/v1/webhooks")).await;
+            let deliveries = seen["services"][0]["deliveries"].as_array();
+            let mut deliveries = deliveries.into_iter().flatten();
+            let theirs = deliveries.find(|it| it["webhook_id"] == made["webhook_id"]);
+            if let Some(theirs) = theirs.filter(|it| it["status"] == "failed") {
+                return theirs["last_error"].to_string();
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let failed = tokio::time::timeout(WITHIN, failed).await.expect("failed");
+    assert!(failed.contains("the token is not known here"), "{failed}");
+    while let Ok(message) = heard.try_recv() {
+        assert!(!message.path.ends_with("/guest"), "{}", message.path);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn callers_receivers_that_never_answer_hold_up_no_message_to_the_operators() {
+    let given_up = Arc::new(AtomicUsize::new(0));
+    let (house, mut heard) = house_with(&[7; 32], Arc::clone(&given_up), None).await;
+    let mut wanted = wish(&house).await;
+    let url = wanted["url"]
+        .as_str()
+        .expect("a URL")
+        .replace("/mine", STUCK);
+    wanted["url"] = body!(url);
+    // As many as a service has places for on a node.
+    for _ in 0..4 {
+        let request = (Method::POST, "/api/v1/webhooks");
+        let (status, registered) = ask(&house, "bul", request, &wanted).await;
+        assert_eq!(status, 201, "{registered}");
+    }
+    let order = async |query: &str| {
+        let order = body!({"query": query, "max_length": 4});
+        let (_, queued) = ask(&house, "bul", (Method::POST, "/query"), &order).await;
+        queued["task_id"].clone()
+    };
+    order("The first document").await;
+    let mut stuck = 0;
+    while stuck < 4 {
+        stuck += u32::from(next(&mut heard).await.path.ends_with(STUCK));
+    }
+    let second = order("The second document").await;
+    loop {
+        let message = next(&mut heard).await;
+        if !message.path.ends_with(STUCK) && message.header("webhook-id") == second {
+            break;
+        }
+    }
+    assert_eq!(given_up.load(Ordering::SeqCst), 0, "nobody had to give way");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_detectors_batches_are_told_too_and_can_be_read_then() {
+    let (house, mut heard) = house(&[7; 32]).await;
+    let (detector, wanted) = ("content_redundancy", wish(&house).await);
+    let (status, _) = ask(&house, detector, (Method::POST, "/webhooks"), &wanted).await;
+    assert_eq!(status, 201);
+    let input = body!({"content": "a text that is long enough"});
+    let jobs = body!({"jobs": [{"operation": "analyze", "input": input}]});
+    let (_, batch) = ask(&house, detector, (Method::POST, "/batch/process"), &jobs).await;
+    let told = next(&mut heard).await.checked(b"webhook-secret");
+    assert_eq!(told["data"]["kind"], "batch");
+    assert_eq!(told["data"]["task_id"], batch["data"]["batch_id"]);
+    let id = told["data"]["task_id"].as_str().expect("an id");
+    let version = id.as_bytes().get(14);
+    assert_eq!(version, Some(&b'7'), "names are in the order of time: {id}");
+    let path = format!("/batch/{id}");
+    let (status, found) = ask(&house, detector, (Method::GET, &path), &Value::Null).await;
+    assert_eq!((status, &found), (200, &batch));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_urls_of_servers_that_callers_may_name_are_registered() {
+    let (house, _heard) = house(&[7; 32]).await;
+    let good = wish(&house).await;
+    let rows = [
+        (
+            "url",
+            body!("https://example.com/"),
+            "target_not_configured",
+        ),
+        (
+            "url",
+            body!("http://169.254.169.254/"),
+            "target_not_configured",
+        ),
+        ("secret", body!("short"), "field_invalid"),
+        ("events", body!([]), "field_invalid"),
+        ("events", body!(["task.eaten"]), "field_invalid"),
+    ];
+    for (field, value, code) in rows {
+        let mut wrong = good.clone();
+        wrong[field] = value;
+        let request = (Method::POST, "/api/v1/webhooks");
+        let (status, refused) = ask(&house, "bul", request, &wrong).await;
+        assert_eq!((status, &refused["code"]), (400, &body!(code)), "{refused}");
+    }
+}
