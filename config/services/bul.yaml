@@ -1,8 +1,8 @@
-# BUL, Business Unlimited: writes business documents as tasks. docs/services.md tells what stands here.
+# BUL, Business Unlimited: writes business documents as tasks. See docs/services.md for the format.
 name: bul
 title: {en: "BUL, Business Unlimited", es: "BUL, Business Unlimited"}
 summary:
-  en: Writes business documents; each is a task that survives the node that writes it.
+  en: "Generates business documents, each as a task that survives the loss of its node."
   es: Escribe documentos de empresa; cada uno es una tarea que sobrevive al nodo que lo escribe.
 
 settings:
@@ -10,7 +10,7 @@ settings:
   response_ttl: 1h
   requests_concurrent_max: 256
 
-# Everything before the request itself is equal for every document, so that its keys and values are computed once.
+# The prompt prefix is the same for every document, so that its keys and values are computed once.
 system: |
   You are the writer of BUL. You write documents that a company uses as they stand: plans, reports, proposals, manuals, contracts,
   letters, memos. Keep to these rules, always:
@@ -27,7 +27,7 @@ prefixes: ["", /api]
 
 routes:
   - route: POST /query
-    summary: {en: Has a document written about a question., es: Encarga un documento sobre una consulta.}
+    summary: {en: Starts a task that writes a document for a query., es: Encarga un documento sobre una consulta.}
     body:
       query: {required: true, minLength: 1, maxLength: 20000, example: Plan the launch of an online shop for local cheese}
       priority: {type: integer, minimum: 1, maximum: 5, default: 1}
@@ -55,7 +55,7 @@ routes:
       estimated_time: "{{ result.estimated_time or 60 }}"
 
   - route: POST /batch
-    summary: {en: Has a document written about each of several questions., es: Encarga un documento sobre cada una de varias consultas.}
+    summary: {en: Starts one document task for each of several queries., es: Encarga un documento sobre cada una de varias consultas.}
     body:
       queries:
         type: array
@@ -67,7 +67,7 @@ routes:
     action: batch
     with: {operation: query, field: query, texts: "{{ request.queries }}"}
     status: 202
-    # Both lists are in the order of the queries: each has a task, or an error that says why not.
+    # Both lists are in the order of the queries: each query has a task or an error.
     answer:
       total: "{{ result.total }}"
       accepted: "{{ result.completed }}"
@@ -76,14 +76,14 @@ routes:
       errors: "{{ result.results | map(attribute='error') }}"
 
   - route: POST /documents/generate
-    summary: {en: Has a document of a certain type written., es: Encarga un documento de un tipo dado.}
+    summary: {en: Starts a task that writes a document of a given type., es: Encarga un documento de un tipo dado.}
     body:
       query: {required: true, minLength: 1, maxLength: 20000, example: Plan the launch of an online shop for local cheese}
       business_area:
         enum: [marketing, sales, operations, hr, finance, legal, technical, content, strategy, customer_service]
       document_type: {minLength: 1, maxLength: 100, example: business_plan}
       priority: {type: integer, minimum: 1, maximum: 5, default: 1}
-      metadata: {type: object, description: {en: Shown with the task. The model is not told., es: Se muestra con la tarea. El modelo no lo recibe.}}
+      metadata: {type: object, description: {en: Shown with the task; not sent to the model., es: Se muestra con la tarea. El modelo no lo recibe.}}
       format: {enum: [markdown, html, pdf, docx, rtf, txt, json, xml, png, jpg, pptx], notBuilt: [png, jpg, pptx], default: markdown}
       max_length: {type: integer, minimum: 1, maximum: 10000, default: 800}
     action: document
@@ -111,7 +111,7 @@ routes:
       estimated_time: "{{ result.estimated_time or 60 }}"
 
   - route: GET /task/{task_id}/status
-    summary: {en: How far a document is., es: Cómo va un documento.}
+    summary: {en: The progress of a document task., es: Cómo va un documento.}
     action: task
     with: {do: read, id: "{{ request.task_id }}", words: *words}
     answer:
@@ -122,7 +122,7 @@ routes:
       error: "{{ result.error }}"
 
   - route: GET /task/{task_id}/documents
-    summary: {en: What a task has written., es: Lo que ha escrito una tarea.}
+    summary: {en: The documents that a task produced., es: Lo que ha escrito una tarea.}
     action: task
     with: {do: read, id: "{{ request.task_id }}", content: true, words: *words}
     answer:
@@ -139,7 +139,7 @@ routes:
 
   - route: GET /tasks/{task_id}/status
     also: ["/tasks/{task_id}"]
-    summary: {en: "How far a document is, and the document itself when it is done.", es: "Cómo va un documento, y el documento mismo cuando está hecho."}
+    summary: {en: "The progress of a task, and its document when it is done.", es: "Cómo va un documento, y el documento mismo cuando está hecho."}
     action: task
     with: {do: read, id: "{{ request.task_id }}", content: true, words: *words}
     answer:
@@ -160,7 +160,7 @@ routes:
       created_at: "{{ result.created_at }}"
 
   - route: GET /tasks
-    summary: {en: "The service's tasks, the newest first.", es: "Las tareas del servicio, la más nueva primero."}
+    summary: {en: "The service's tasks, newest first.", es: "Las tareas del servicio, la más nueva primero."}
     query: &pages
       page: {type: integer, minimum: 1, maximum: 1000, default: 1}
       limit: {type: integer, minimum: 1, maximum: 100, default: 20}
@@ -176,7 +176,7 @@ routes:
 
   - route: DELETE /tasks/{task_id}
     also: ["/task/{task_id}"]
-    summary: {en: Cancels a task that has not ended; deletes one that has., es: Cancela una tarea que no ha terminado; borra una que sí.}
+    summary: {en: "Cancels an unfinished task, or deletes a finished one.", es: Cancela una tarea que no ha terminado; borra una que sí.}
     action: task
     with: {do: end, id: "{{ request.task_id }}", words: *words}
     answer:
@@ -185,7 +185,7 @@ routes:
       message: "{{ {'es': 'Tarea cancelada' if result.was_open else 'Tarea borrada', 'en': 'Task cancelled' if result.was_open else 'Task deleted'}[language] }}"
 
   - route: GET /documents
-    summary: {en: "Documents that are written, the newest first.", es: "Documentos escritos, el más nuevo primero."}
+    summary: {en: "The finished documents, newest first.", es: "Documentos escritos, el más nuevo primero."}
     query: *pages
     action: task
     with:
@@ -203,7 +203,7 @@ routes:
       pages: "{{ result.pages }}"
 
   - route: GET /search
-    summary: {en: Documents whose title or request has all these words., es: Documentos cuyo título o encargo tiene todas estas palabras.}
+    summary: {en: Finds documents whose title or request contains all the given words., es: Documentos cuyo título o encargo tiene todas estas palabras.}
     query:
       q: {required: true, minLength: 1, maxLength: 200, example: shop}
       limit: {type: integer, minimum: 1, maximum: 100, default: 10}
@@ -215,17 +215,17 @@ routes:
       total: "{{ result.total }}"
 
   - route: GET /stats
-    summary: {en: What all tasks came to., es: Lo que han dado de sí todas las tareas.}
+    summary: {en: Statistics of all tasks., es: Lo que han dado de sí todas las tareas.}
     action: task
     with: {do: totals}
 
   - route: GET /agents
-    summary: {en: The agents of each area of business., es: Los agentes de cada área de negocio.}
+    summary: {en: The agents of each business area., es: Los agentes de cada área de negocio.}
     action: agents
     answer: {agents: "{{ result.agents }}", total: "{{ result.total }}"}
 
   - route: POST /processor/start
-    summary: {en: Lets tasks begin again., es: Deja que las tareas vuelvan a empezar.}
+    summary: {en: Resumes starting tasks., es: Deja que las tareas vuelvan a empezar.}
     action: task
     with: {do: start}
     answer:
@@ -233,7 +233,7 @@ routes:
       message: "{{ {'es': 'Las tareas empiezan', 'en': 'Tasks begin'}[language] }}"
 
   - route: POST /processor/stop
-    summary: {en: "Lets no further task begin; those that run go on.", es: "No deja empezar más tareas; las que corren siguen."}
+    summary: {en: "Stops starting tasks; running tasks continue.", es: "No deja empezar más tareas; las que corren siguen."}
     action: task
     with: {do: stop}
     answer:
@@ -241,7 +241,7 @@ routes:
       message: "{{ {'es': 'No empieza ninguna tarea más', 'en': 'No further task begins'}[language] }}"
 
   - route: GET /processor/status
-    summary: {en: Whether tasks begin and how many are open., es: Si las tareas empiezan y cuántas hay abiertas.}
+    summary: {en: "Whether tasks are being started, and how many are open.", es: Si las tareas empiezan y cuántas hay abiertas.}
     action: task
     with: {do: totals}
     answer:

@@ -1,8 +1,8 @@
-# Business Agents: five agents, and workflows whose steps really run. docs/services.md tells what stands here.
+# Business Agents: five agents and a workflow engine. See docs/services.md for the format.
 name: business_agents
 title: {en: Business Agents, es: Agentes de Negocio}
 summary:
-  en: Agents that plan, write and analyse, and workflows that have them work together.
+  en: "Agents that plan, write and analyse, and workflows that combine them."
   es: Agentes que planifican, escriben y analizan, y flujos que los hacen trabajar juntos.
 
 settings:
@@ -10,7 +10,7 @@ settings:
   response_ttl: 1h
   requests_concurrent_max: 256
 
-# What every document's prompt begins with. Agents have roles of their own.
+# The prefix of every document's prompt. Agents have their own roles.
 system: |
   You write business documents that people use as they stand. Keep to these rules, always:
   1. Write in the language that is named, or else in that of the request.
@@ -25,7 +25,7 @@ prefixes: [/business-agents, ""]
 
 routes:
   - route: GET /agents
-    summary: {en: The agents and what each can do., es: Los agentes y lo que sabe hacer cada uno.}
+    summary: {en: The agents and their capabilities., es: Los agentes y lo que sabe hacer cada uno.}
     action: agents
     answer: {agents: "{{ result.agents }}", total: "{{ result.total }}"}
 
@@ -37,7 +37,7 @@ routes:
     answer: "{{ result.agent }}"
 
   - route: GET /agents/{agent_id}/capabilities
-    summary: {en: "What an agent can do, and what it needs for it.", es: "Lo que sabe hacer un agente, y lo que necesita para ello."}
+    summary: {en: "An agent's capabilities and their inputs.", es: "Lo que sabe hacer un agente, y lo que necesita para ello."}
     query: *agent
     action: agents
     with: {id: "{{ request.agent_id }}"}
@@ -47,14 +47,14 @@ routes:
 
   - route: POST /agents/{agent_id}/capabilities/{capability_name}/execute
     also: ["/{agent_id}/capabilities/{capability_name}/execute"]
-    summary: {en: Has an agent do something., es: Hace que un agente haga algo.}
+    summary: {en: Runs a capability of an agent., es: Hace que un agente haga algo.}
     query:
       agent_id: {required: true, minLength: 1, maxLength: 100, example: marketing_001}
       capability_name: {required: true, minLength: 1, maxLength: 100, example: campaign_planning}
     body:
       inputs: &inputs
         type: object
-        description: {en: What the capability lists., es: Lo que pide la capacidad.}
+        description: {en: The inputs that the capability lists., es: Lo que pide la capacidad.}
         example: {product: Cheese, target_audience: restaurants}
       parameters: &parameters
         type: object
@@ -77,7 +77,7 @@ routes:
       reused_tokens: "{{ result.reused_tokens }}"
 
   - route: POST /agents/{agent_id}/execute
-    summary: {en: "Has an agent do something, named in the body.", es: "Hace que un agente haga algo, nombrado en el cuerpo."}
+    summary: {en: "Runs the agent's capability that the body names.", es: "Hace que un agente haga algo, nombrado en el cuerpo."}
     query: *agent
     body:
       capability_name: {required: true, minLength: 1, maxLength: 100, example: campaign_planning}
@@ -88,7 +88,7 @@ routes:
     answer: *done
 
   - route: POST /agents/execute
-    summary: {en: "Has an agent do something, both named in the body.", es: "Hace que un agente haga algo, ambos nombrados en el cuerpo."}
+    summary: {en: "Runs the agent and capability that the body names.", es: "Hace que un agente haga algo, ambos nombrados en el cuerpo."}
     body:
       agent_id: {required: true, minLength: 1, maxLength: 100, example: marketing_001}
       capability_name: {required: true, minLength: 1, maxLength: 100, example: campaign_planning}
@@ -100,7 +100,7 @@ routes:
 
   - route: POST /workflows
     also: [/workflows/import]
-    summary: {en: "Keeps a workflow, after every step was checked.", es: "Guarda un flujo, después de comprobar cada paso."}
+    summary: {en: "Validates and stores a workflow.", es: "Guarda un flujo, después de comprobar cada paso."}
     body:
       name: {required: true, minLength: 1, maxLength: 200, example: Launch}
       description: {maxLength: 5000, default: ""}
@@ -112,7 +112,7 @@ routes:
         maxItems: 200
         items: {type: object}
         description:
-          en: "Each has a name, a step_type, and what docs/services.md lists for it."
+          en: "Each has a name, a step_type, and the parameters that docs/services.md lists for that type."
           es: "Cada uno tiene un nombre, un step_type y lo que docs/services.md enumera para él."
         example:
           - {name: chapters, step_type: loop, parallel_steps: [write], parameters: {max_iterations: 20}}
@@ -130,7 +130,7 @@ routes:
     status: 201
 
   - route: GET /workflows
-    summary: {en: "The workflows that are kept, the newest first.", es: "Los flujos guardados, el más nuevo primero."}
+    summary: {en: "The stored workflows, newest first.", es: "Los flujos guardados, el más nuevo primero."}
     query: {business_area: {minLength: 1, maxLength: 100}}
     action: workflow
     with: {do: list, area: "{{ request.business_area }}"}
@@ -141,7 +141,7 @@ routes:
     with: {do: read, id: "{{ request.workflow_id }}"}
 
   - route: DELETE /workflows/{workflow_id}
-    summary: {en: Deletes a workflow and cancels what runs of it., es: Borra un flujo y cancela lo que corra de él.}
+    summary: {en: Deletes a workflow and cancels its runs., es: Borra un flujo y cancela lo que corra de él.}
     action: workflow
     with: {do: delete, id: "{{ request.workflow_id }}"}
     answer:
@@ -151,7 +151,7 @@ routes:
   - route: POST /workflows/{workflow_id}/execute
     summary: {en: Runs a workflow., es: Ejecuta un flujo.}
     body:
-      inputs: {type: object, description: {en: Stand over the workflow's variables., es: Prevalecen sobre las variables del flujo.}}
+      inputs: {type: object, description: {en: Override the workflow's variables., es: Prevalecen sobre las variables del flujo.}}
     action: workflow
     with: {do: execute, id: "{{ request.workflow_id }}", inputs: "{{ request.inputs }}"}
     status: 202
@@ -162,30 +162,30 @@ routes:
       progress: "{{ result.progress }}"
 
   - route: POST /workflows/{workflow_id}/pause
-    summary: {en: "Has its runs rest, once their steps at work are done.", es: "Hace descansar sus ejecuciones, cuando acaben sus pasos en marcha."}
+    summary: {en: "Pauses the workflow's runs after their current steps.", es: "Hace descansar sus ejecuciones, cuando acaben sus pasos en marcha."}
     action: workflow
     with: {do: pause, id: "{{ request.workflow_id }}"}
     answer: *run
 
   - route: POST /workflows/{workflow_id}/resume
-    summary: {en: Has its runs go on., es: Hace seguir sus ejecuciones.}
+    summary: {en: Resumes the workflow's runs., es: Hace seguir sus ejecuciones.}
     action: workflow
     with: {do: resume, id: "{{ request.workflow_id }}"}
     answer: *run
 
   - route: GET /workflows/{workflow_id}/status
-    summary: {en: "The last run, step by step.", es: "La última ejecución, paso a paso."}
+    summary: {en: "The status of each step of the latest run.", es: "La última ejecución, paso a paso."}
     action: workflow
     with: {do: status, id: "{{ request.workflow_id }}"}
 
   - route: GET /workflows/{workflow_id}/export
-    summary: {en: "A workflow as it can be imported elsewhere.", es: "Un flujo tal como se puede importar en otro sitio."}
+    summary: {en: "Exports a workflow for import elsewhere.", es: "Un flujo tal como se puede importar en otro sitio."}
     action: workflow
     with: {do: read, id: "{{ request.workflow_id }}"}
     answer: "{{ result.definition }}"
 
   - route: GET /workflow-templates
-    summary: {en: Workflows to begin with., es: Flujos para empezar.}
+    summary: {en: Workflow templates., es: Flujos para empezar.}
     action: reply
     with:
       data:
@@ -205,7 +205,7 @@ routes:
     answer: {templates: "{{ result.data }}"}
 
   - route: POST /documents/generate
-    summary: {en: Writes a document and answers when it is there., es: Escribe un documento y responde cuando está.}
+    summary: {en: Generates a document and responds when it is done., es: Escribe un documento y responde cuando está.}
     body:
       document_type:
         enum: [business_plan, report, proposal, presentation, manual, contract, letter, memo, newsletter, catalog]
@@ -242,7 +242,7 @@ routes:
       cache_hit: "{{ result.result.cache_hit }}"
 
   - route: GET /documents
-    summary: {en: "Documents that were written, by request or by a workflow.", es: "Documentos escritos, por petición o por un flujo."}
+    summary: {en: "The documents generated by requests or workflows.", es: "Documentos escritos, por petición o por un flujo."}
     query:
       page: {type: integer, minimum: 1, maximum: 1000, default: 1}
       limit: {type: integer, minimum: 1, maximum: 100, default: 20}
@@ -272,21 +272,21 @@ routes:
     with: {do: download, id: "{{ request.document_id }}"}
 
   - route: GET /business-areas
-    summary: {en: The areas of business., es: Las áreas de negocio.}
+    summary: {en: The business areas., es: Las áreas de negocio.}
     action: reply
     with:
       data: [marketing, sales, operations, hr, finance, legal, technical, content, strategy, customer_service]
     answer: {business_areas: "{{ result.data }}"}
 
   - route: POST /analyze-document
-    summary: {en: Tells how well a document reads and what would better it., es: Dice qué tal se lee un documento y qué lo mejoraría.}
+    summary: {en: Rates a document's readability and suggests improvements., es: Dice qué tal se lee un documento y qué lo mejoraría.}
     body:
       content: {required: true, minLength: 1, maxLength: 50000}
     action: quality
     with: {text: "{{ request.content }}"}
 
   - route: POST /optimize-content
-    summary: {en: Rewrites a text so that it reads better., es: Reescribe un texto para que se lea mejor.}
+    summary: {en: Rewrites a text for readability., es: Reescribe un texto para que se lea mejor.}
     body:
       content: {required: true, minLength: 1, maxLength: 20000}
       goal: {maxLength: 500, default: clarity}
@@ -303,7 +303,7 @@ routes:
       processing_time: "{{ result.processing_time }}"
 
   - route: GET /system/info
-    summary: {en: What this service is., es: Qué es este servicio.}
+    summary: {en: Information about this service., es: Qué es este servicio.}
     action: agents
     answer:
       name: "{{ service.title }}"
@@ -313,7 +313,7 @@ routes:
 
   - route: GET /system/status
     also: [/system/health]
-    summary: {en: How the service does., es: Cómo está el servicio.}
+    summary: {en: The status of the service., es: Cómo está el servicio.}
     action: task
     with: {do: totals}
     answer:
@@ -322,17 +322,17 @@ routes:
       timestamp: "{{ now }}"
 
   - route: GET /system/metrics
-    summary: {en: What all tasks came to., es: Lo que han dado de sí todas las tareas.}
+    summary: {en: Statistics of all tasks., es: Lo que han dado de sí todas las tareas.}
     action: task
     with: {do: totals}
 
   - route: GET /system/capabilities
-    summary: {en: Everything that agents can do., es: Todo lo que saben hacer los agentes.}
+    summary: {en: The capabilities of all agents., es: Todo lo que saben hacer los agentes.}
     action: agents
     answer: {agents: "{{ result.agents }}"}
 
   - route: GET /system/logs
-    summary: {en: "What happened to the service's tasks, the newest first.", es: "Lo que pasó con las tareas del servicio, lo más nuevo primero."}
+    summary: {en: "The events of the service's tasks, newest first.", es: "Lo que pasó con las tareas del servicio, lo más nuevo primero."}
     query:
       limit: {type: integer, minimum: 1, maximum: 100, default: 20}
     action: task
@@ -340,6 +340,6 @@ routes:
     answer: {logs: "{{ result.tasks }}", total: "{{ result.total }}"}
 
   - route: POST /system/restart
-    summary: {en: Not built; supervisors restart what fails., es: No está hecho; los supervisores reinician lo que falla.}
+    summary: {en: Not implemented; supervisors restart failed components., es: No está hecho; los supervisores reinician lo que falla.}
     action: not_built
     with: {instead: "nothing needs it: what fails is restarted by itself; a node is restarted by whoever runs it"}

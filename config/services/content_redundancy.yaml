@@ -1,9 +1,9 @@
-# Content Redundancy Detector: counts, compares and rates texts, and asks the model what no formula says. docs/services.md tells what
-# stands here.
+# Content Redundancy Detector: measures, compares and rates texts, with the model where no formula applies.
+# See docs/services.md for the format.
 name: content_redundancy
 title: {en: Content Redundancy Detector, es: Detector de Redundancia de Contenido}
 summary:
-  en: Tells how much a text repeats itself, how much two resemble each other, and how well one reads.
+  en: "Measures the redundancy, similarity and readability of texts."
   es: Dice cuánto se repite un texto, cuánto se parecen dos y qué tal se lee uno.
 
 settings:
@@ -21,7 +21,7 @@ prefixes: [/api/v1, ""]
 
 routes:
   - route: POST /analyze
-    summary: {en: Counts a text's parts and measures how much of it repeats., es: Cuenta las partes de un texto y mide cuánto se repite.}
+    summary: {en: Computes a text's statistics and redundancy., es: Cuenta las partes de un texto y mide cuánto se repite.}
     body:
       content: {required: true, minLength: 1, maxLength: 50000, example: Más vale tarde que nunca. Más vale tarde que nunca.}
       threshold: {type: number, minimum: 0, maximum: 1, default: 0.8}
@@ -49,7 +49,7 @@ routes:
 
   - route: POST /similarity
     also: [/ai/semantic-similarity]
-    summary: {en: Tells how much two texts resemble each other., es: Dice cuánto se parecen dos textos.}
+    summary: {en: Measures the similarity of two texts., es: Dice cuánto se parecen dos textos.}
     body:
       text1: {required: true, minLength: 1, maxLength: 50000}
       text2: {required: true, minLength: 1, maxLength: 50000}
@@ -73,7 +73,7 @@ routes:
 
   - route: POST /quality
     also: [/ai/readability]
-    summary: {en: Tells how well a text reads and what would better it., es: Dice qué tal se lee un texto y qué lo mejoraría.}
+    summary: {en: Rates a text's readability and suggests improvements., es: Dice qué tal se lee un texto y qué lo mejoraría.}
     body:
       content: {required: true, minLength: 1, maxLength: 50000}
     action: quality
@@ -96,7 +96,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/language
-    summary: {en: Names the language of a text., es: Dice en qué idioma está un texto.}
+    summary: {en: Detects the language of a text., es: Dice en qué idioma está un texto.}
     body: {content: {required: true, minLength: 1, maxLength: 50000}}
     action: analyze
     with: {text: "{{ request.content }}"}
@@ -107,7 +107,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/plagiarism
-    summary: {en: Compares a text with others that it may have been taken from., es: Compara un texto con otros de los que puede proceder.}
+    summary: {en: Compares a text with its possible sources., es: Compara un texto con otros de los que puede proceder.}
     body:
       content: {required: true, minLength: 1, maxLength: 50000}
       reference_texts: {type: array, required: true, minItems: 1, maxItems: 20, items: {minLength: 1, maxLength: 50000}}
@@ -124,7 +124,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/sentiment
-    summary: {en: Tells whether a text is positive or negative., es: Dice si un texto es positivo o negativo.}
+    summary: {en: Classifies a text as positive or negative., es: Dice si un texto es positivo o negativo.}
     body: {content: {required: true, minLength: 1, maxLength: 10000}}
     action: generate
     with:
@@ -142,7 +142,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/topics
-    summary: {en: Names what texts have as their subjects., es: Nombra los temas de unos textos.}
+    summary: {en: Extracts the topics of texts., es: Nombra los temas de unos textos.}
     body:
       texts: {type: array, required: true, minItems: 1, maxItems: 20, items: {minLength: 1, maxLength: 5000}}
       num_topics: {type: integer, minimum: 1, maximum: 20, default: 5}
@@ -162,7 +162,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/entities
-    summary: {en: "Lists the people, places and organisations of a text.", es: "Enumera las personas, los lugares y las organizaciones de un texto."}
+    summary: {en: "Lists the people, places and organisations in a text.", es: "Enumera las personas, los lugares y las organizaciones de un texto."}
     body: {content: {required: true, minLength: 1, maxLength: 10000}}
     action: generate
     with:
@@ -180,7 +180,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/summary
-    summary: {en: Says a text in fewer words., es: Dice un texto con menos palabras.}
+    summary: {en: Summarises a text., es: Dice un texto con menos palabras.}
     body:
       content: {required: true, minLength: 1, maxLength: 50000}
       max_length: {type: integer, minimum: 10, maximum: 1000, default: 150}
@@ -200,7 +200,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/comprehensive
-    summary: {en: "Measures everything that is measured without a model: repetition, readability, quality.", es: "Mide todo lo que se mide sin un modelo: repetición, legibilidad y calidad."}
+    summary: {en: "Runs every analysis that needs no model: redundancy, readability and quality.", es: "Mide todo lo que se mide sin un modelo: repetición, legibilidad y calidad."}
     body: {content: {required: true, minLength: 1, maxLength: 50000}}
     action: analyze
     with: {text: "{{ request.content }}"}
@@ -213,7 +213,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/batch
-    summary: {en: "Measures several texts, each as `/ai/comprehensive` does.", es: "Mide varios textos, cada uno como `/ai/comprehensive`."}
+    summary: {en: "Runs `/ai/comprehensive` on several texts.", es: "Mide varios textos, cada uno como `/ai/comprehensive`."}
     body: {texts: {type: array, required: true, minItems: 1, maxItems: 100, items: {minLength: 1, maxLength: 50000}}}
     action: batch
     with: {operation: ai_comprehensive, texts: "{{ request.texts }}"}
@@ -224,7 +224,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /batch/process
-    summary: {en: "Does several jobs, and keeps what came of them for `/batch/{batch_id}`.", es: "Hace varios trabajos y guarda sus resultados para `/batch/{batch_id}`."}
+    summary: {en: "Runs several jobs and stores their results for `/batch/{batch_id}`.", es: "Hace varios trabajos y guarda sus resultados para `/batch/{batch_id}`."}
     body:
       jobs:
         type: array
@@ -252,13 +252,13 @@ routes:
       timestamp: "{{ now }}"
 
   - route: GET /batch/{batch_id}
-    summary: {en: What came of a batch., es: Los resultados de un lote.}
+    summary: {en: The results of a batch., es: Los resultados de un lote.}
     find: "batch/{{ request.batch_id }}"
     action: reply
     answer: "{{ found }}"
 
   - route: POST /export/{format}
-    summary: {en: Writes an analysis as a file., es: Escribe un análisis como archivo.}
+    summary: {en: Exports an analysis as a file., es: Escribe un análisis como archivo.}
     query: {format: {required: true, enum: [pdf, docx, html, markdown, rtf, txt, json, xml]}}
     body:
       title: {maxLength: 300, default: Análisis}
@@ -282,7 +282,7 @@ routes:
 
   - route: GET /stats
     also: [/metrics]
-    summary: {en: What the service has done since it started., es: Lo que el servicio ha hecho desde que arrancó.}
+    summary: {en: Statistics of the service since it started., es: Lo que el servicio ha hecho desde que arrancó.}
     action: figures
     answer:
       success: true
@@ -296,7 +296,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: GET /cache/stats
-    summary: {en: What the cache has saved the service., es: Lo que la caché ha ahorrado al servicio.}
+    summary: {en: Cache statistics of the service., es: Lo que la caché ha ahorrado al servicio.}
     action: figures
     answer:
       success: true
@@ -310,7 +310,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /cache/clear
-    summary: {en: Forgets everything that the service cached and kept., es: Olvida todo lo que el servicio ha guardado.}
+    summary: {en: Deletes everything that the service has cached or stored., es: Olvida todo lo que el servicio ha guardado.}
     action: clear
     answer:
       success: true

@@ -1,8 +1,8 @@
-# Export IA: makes files of documents, in eight formats. docs/services.md tells what stands here.
+# Export IA: exports documents in eight file formats. See docs/services.md for the format.
 name: export_ia
 title: {en: Export IA, es: Export IA}
 summary:
-  en: Makes HTML, Markdown, DOCX, PDF, RTF, text, JSON and XML files of documents, and says how good they are.
+  en: "Exports documents as HTML, Markdown, DOCX, PDF, RTF, text, JSON and XML, and rates their quality."
   es: Hace archivos HTML, Markdown, DOCX, PDF, RTF, texto, JSON y XML de documentos, y dice qué tal están.
 
 settings:
@@ -15,7 +15,7 @@ prefixes: [/api/v1, ""]
 routes:
   - route: POST /export
     also: [/exports/generate, /export/document]
-    summary: {en: Has a file made of a document., es: Encarga un archivo de un documento.}
+    summary: {en: Starts a task that exports a document as a file., es: Encarga un archivo de un documento.}
     body: &order
       content:
         type: object
@@ -43,19 +43,19 @@ routes:
         maxLength: 100
         example: outline
         description:
-          en: "`outline` gives sections without a heading those that `GET /templates/{document_type}` lists; any other changes nothing. The answer's `template` is the one that was used."
+          en: "`outline` gives untitled sections the headings that `GET /templates/{document_type}` lists; other values have no effect. The response's `template` names the one used."
           es: "`outline` da a las secciones sin encabezado los que enumera `GET /templates/{document_type}`; cualquier otra no cambia nada. El `template` de la respuesta es la que se usó."
       custom_styles:
         type: object
         example: {primary_color: "#1a5fb4"}
         description:
-          en: "`primary_color` is the colour of headings, and stands over that of `branding`. Any other changes nothing, and is listed in the answer's `ignored_styles`."
+          en: "`primary_color` is the colour of headings and overrides the one in `branding`. Other keys have no effect and are listed in the response's `ignored_styles`."
           es: "`primary_color` es el color de los encabezados, y prevalece sobre el de `branding`. Cualquier otro no cambia nada, y la respuesta lo enumera en `ignored_styles`."
       quality_level:
         enum: [basic, standard, professional, premium, enterprise]
         default: standard
         description:
-          en: "What the document shall score at least (0, 0.5, 0.65, 0.8, 0.9). Below it the file is made, with warnings."
+          en: "The minimum quality score (0, 0.5, 0.65, 0.8, 0.9). A document below it is still exported, with warnings."
           es: "Lo que el documento debe puntuar al menos (0, 0,5, 0,65, 0,8, 0,9). Por debajo se hace el archivo, con avisos."
       metadata:
         type: object
@@ -123,7 +123,7 @@ routes:
       created_at: "{{ result.created_at }}"
 
   - route: GET /export/{task_id}/status
-    summary: {en: How far a file is., es: Cómo va un archivo.}
+    summary: {en: The progress of an export., es: Cómo va un archivo.}
     action: task
     with: {do: read, id: "{{ request.task_id }}", words: *words}
     answer:
@@ -142,12 +142,12 @@ routes:
       warnings: "{{ result.result.warnings if result.result else [] }}"
 
   - route: GET /export/{task_id}/download
-    summary: {en: The file., es: El archivo.}
+    summary: {en: The exported file., es: El archivo.}
     action: task
     with: {do: download, id: "{{ request.task_id }}"}
 
   - route: DELETE /export/{task_id}
-    summary: {en: Cancels an export that has not ended; deletes one that has., es: Cancela una exportación que no ha terminado; borra una que sí.}
+    summary: {en: "Cancels an unfinished export, or deletes a finished one.", es: Cancela una exportación que no ha terminado; borra una que sí.}
     action: task
     with: {do: end, id: "{{ request.task_id }}", words: *words}
     answer:
@@ -156,13 +156,13 @@ routes:
       message: "{{ {'es': 'Exportación cancelada' if result.was_open else 'Exportación borrada', 'en': 'Export cancelled' if result.was_open else 'Export deleted'}[language] }}"
 
   - route: POST /validate
-    summary: {en: "Says how good a document is, and what would better it.", es: "Dice qué tal está un documento, y qué lo mejoraría."}
+    summary: {en: "Rates a document's quality and suggests improvements.", es: "Dice qué tal está un documento, y qué lo mejoraría."}
     body: *order
     action: validate
     with: {document: *document}
 
   - route: GET /formats
-    summary: {en: The formats there are., es: Los formatos que hay.}
+    summary: {en: The supported formats., es: Los formatos que hay.}
     action: reply
     answer:
       formats:
@@ -188,7 +188,7 @@ routes:
           sections: "{{ result.data[language][request.document_type] }}"
 
   - route: GET /statistics
-    summary: {en: What all exports came to., es: Lo que han dado de sí todas las exportaciones.}
+    summary: {en: Statistics of all exports., es: Lo que han dado de sí todas las exportaciones.}
     action: task
     with: {do: totals}
     answer:

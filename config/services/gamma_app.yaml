@@ -1,8 +1,8 @@
-# Gamma App: writes presentations, documents, posts and messages. docs/services.md tells what stands here.
+# Gamma App: writes presentations, documents, posts and messages. See docs/services.md for the format.
 name: gamma_app
 title: {en: Gamma App, es: Gamma App}
 summary:
-  en: Writes content by type, style and length.
+  en: "Generates content by type, style and length."
   es: Escribe contenidos por tipo, estilo y extensión.
 
 settings:
@@ -10,7 +10,7 @@ settings:
   response_ttl: 1h
   requests_concurrent_max: 128
 
-# Everything before the request itself is equal for every request, so that its keys and values are computed once.
+# The prompt prefix is the same for every request, so that its keys and values are computed once.
 system: |
   You are the writer of Gamma App. You write content that people publish as it stands: presentations, documents, web pages,
   blog posts, social media posts, e-mails, reports and proposals. Keep to these rules, always:
@@ -30,7 +30,7 @@ mounts:
 
 routes:
   - route: POST /content/generate
-    summary: {en: Writes content about a topic., es: Escribe un contenido sobre un tema.}
+    summary: {en: Generates content about a topic., es: Escribe un contenido sobre un tema.}
     body:
       content_type:
         required: true
@@ -46,7 +46,7 @@ routes:
         enum: [pdf, pptx, html, docx, markdown, json, png, jpg]
         notBuilt: [pptx, png, jpg]
         default: html
-        description: {en: Where `export_urls` leads first., es: Adónde lleva primero `export_urls`.}
+        description: {en: "Validated but otherwise unused: `export_urls` lists every format.", es: "Se valida pero no se usa: `export_urls` incluye todos los formatos."}
       include_images: {type: boolean, default: false}
       include_charts: {type: boolean, default: false}
       language: {maxLength: 35, default: ""}
@@ -58,7 +58,7 @@ routes:
       stream:
         type: boolean
         description:
-          en: Answers in server-sent events, as `Accept` may ask for too.
+          en: "Responds with server-sent events, which `Accept` can also request."
           es: "Responde con eventos (server-sent events), como también puede pedir `Accept`."
     keep: {name: "content/{{ id }}", ttl: 24h}
     action: generate
@@ -121,7 +121,7 @@ routes:
         json: "/api/v1/content/file/{{ id }}/json"
 
   - route: POST /content/enhance/{content_id}
-    summary: {en: Writes a content again and better., es: Vuelve a escribir un contenido y lo mejora.}
+    summary: {en: Rewrites generated content to improve it., es: Vuelve a escribir un contenido y lo mejora.}
     query:
       enhancement_type: {required: true, minLength: 1, maxLength: 100}
       instructions: {required: true, minLength: 1, maxLength: 2000}
@@ -155,13 +155,13 @@ routes:
       suggestions: "{{ (quality(result.text, language) or {'suggestions': []}).suggestions }}"
 
   - route: GET /content/suggestions/{content_id}
-    summary: {en: What would better a content., es: Lo que mejoraría un contenido.}
+    summary: {en: Suggested improvements for generated content., es: Lo que mejoraría un contenido.}
     find: "content/{{ request.content_id }}"
     action: reply
     answer: {suggestions: "{{ (quality(found.content.text, language) or {'suggestions': []}).suggestions }}"}
 
   - route: GET /content/file/{content_id}/{format}
-    summary: {en: A content as a file., es: Un contenido como archivo.}
+    summary: {en: Generated content as a file., es: Un contenido como archivo.}
     query:
       format:
         required: true
@@ -176,7 +176,7 @@ routes:
       format: "{{ request.format }}"
 
   - route: GET /content/types
-    summary: {en: The types of content., es: Los tipos de contenido.}
+    summary: {en: The content types., es: Los tipos de contenido.}
     action: reply
     answer:
       - {value: presentation, label: "{{ {'es': 'Presentación', 'en': 'Presentation'}[language] }}"}
@@ -189,7 +189,7 @@ routes:
       - {value: proposal, label: "{{ {'es': 'Propuesta', 'en': 'Proposal'}[language] }}"}
 
   - route: GET /content/formats
-    summary: {en: The formats of files., es: Los formatos de archivo.}
+    summary: {en: The file formats., es: Los formatos de archivo.}
     action: reply
     answer:
       - {value: pdf, label: PDF, available: true}
@@ -202,7 +202,7 @@ routes:
       - {value: jpg, label: JPG, available: false}
 
   - route: GET /content/styles
-    summary: {en: The styles of writing., es: Los estilos de escritura.}
+    summary: {en: The writing styles., es: Los estilos de escritura.}
     action: reply
     answer:
       - {value: modern, label: "{{ {'es': 'Moderno', 'en': 'Modern'}[language] }}"}
@@ -214,7 +214,7 @@ routes:
       - {value: professional, label: "{{ {'es': 'Profesional', 'en': 'Professional'}[language] }}"}
 
   - route: GET /content/templates/{content_type}
-    summary: {en: What a content of a type has in it., es: Lo que tiene un contenido de cada tipo.}
+    summary: {en: The template of a content type., es: Lo que tiene un contenido de cada tipo.}
     query:
       content_type:
         required: true
@@ -246,7 +246,7 @@ routes:
           sections: "{{ result.data[language][request.content_type] }}"
 
   - route: POST /export/document
-    summary: {en: Writes a document as a file., es: Escribe un documento como archivo.}
+    summary: {en: Exports a document as a file., es: Escribe un documento como archivo.}
     body: &exported
       content:
         type: object
@@ -282,19 +282,19 @@ routes:
       document_type: "{{ request.document_type }}"
 
   - route: POST /export/presentation
-    summary: {en: Writes a presentation as a file., es: Escribe una presentación como archivo.}
+    summary: {en: Exports a presentation as a file., es: Escribe una presentación como archivo.}
     body: *exported
     action: render
     with: *written
 
   - route: POST /export/webpage
-    summary: {en: Writes a web page as a file., es: Escribe una página web como archivo.}
+    summary: {en: Exports a web page as a file., es: Escribe una página web como archivo.}
     body: *exported
     action: render
     with: *written
 
   - route: POST /collaboration/session
-    summary: {en: Begins a session of people who work on one project., es: Abre una sesión de personas que trabajan en un proyecto.}
+    summary: {en: Creates a collaboration session for a project., es: Abre una sesión de personas que trabajan en un proyecto.}
     query:
       project_id: {required: true, minLength: 1, maxLength: 255}
       session_name: {required: true, minLength: 1, maxLength: 200}
@@ -319,7 +319,7 @@ routes:
     answer: "{{ found }}"
 
   - route: POST /collaboration/session/{session_id}/join
-    summary: {en: Adds somebody to a session., es: Añade a alguien a una sesión.}
+    summary: {en: Adds a participant to a session., es: Añade a alguien a una sesión.}
     query: &who {user_id: {minLength: 1, maxLength: 255, default: anonymous}}
     find: "session/{{ request.session_id }}"
     keep:
@@ -340,7 +340,7 @@ routes:
     answer: {message: "{{ {'es': 'Ya está en la sesión', 'en': 'Successfully joined session'}[language] }}"}
 
   - route: POST /collaboration/session/{session_id}/leave
-    summary: {en: Takes somebody out of a session., es: Saca a alguien de una sesión.}
+    summary: {en: Removes a participant from a session., es: Saca a alguien de una sesión.}
     query: *who
     find: "session/{{ request.session_id }}"
     keep:
@@ -361,18 +361,18 @@ routes:
     answer: {message: "{{ {'es': 'Ha salido de la sesión', 'en': 'Successfully left session'}[language] }}"}
 
   - route: GET /collaboration/session/{session_id}/participants
-    summary: {en: Who is in a session., es: Quién está en una sesión.}
+    summary: {en: The participants of a session., es: Quién está en una sesión.}
     find: "session/{{ request.session_id }}"
     action: reply
     answer: {participants: "{{ found.participants }}"}
 
   - route: GET /collaboration/session/{session_id}/ws
-    summary: {en: Live changes over a WebSocket; not built yet., es: Cambios en vivo por WebSocket; todavía no existe.}
+    summary: {en: Live changes over a WebSocket; not implemented., es: Cambios en vivo por WebSocket; todavía no existe.}
     action: not_built
     with: {instead: "{{ {'es': 'pregunte por la sesión cada pocos segundos', 'en': 'ask for the session every few seconds'}[language] }}"}
 
   - route: GET /analytics/dashboard
-    summary: {en: What the service has made since it started., es: Lo que el servicio ha hecho desde que arrancó.}
+    summary: {en: Statistics of the service since it started., es: Lo que el servicio ha hecho desde que arrancó.}
     query: &period {time_period: {enum: [1d, 7d, 30d, 90d, 1y], default: 7d}}
     action: figures
     answer:
@@ -387,7 +387,7 @@ routes:
       since_seconds: "{{ result.uptime_seconds }}"
 
   - route: GET /analytics/content-performance
-    summary: {en: How the generation of content goes., es: Cómo va la generación de contenidos.}
+    summary: {en: Statistics of content generation., es: Cómo va la generación de contenidos.}
     query:
       time_period: {enum: [1d, 7d, 30d, 90d, 1y], default: 30d}
     action: figures
@@ -401,7 +401,7 @@ routes:
       since_seconds: "{{ result.uptime_seconds }}"
 
   - route: GET /analytics/collaboration-stats
-    summary: {en: How many sessions there have been., es: Cuántas sesiones ha habido.}
+    summary: {en: Statistics of collaboration sessions., es: Cuántas sesiones ha habido.}
     query: *period
     action: figures
     answer:

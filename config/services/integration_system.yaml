@@ -1,14 +1,14 @@
-# Integration System: one door to all other services. docs/services.md tells what stands here.
+# Integration System: a gateway to all other services. See docs/services.md for the format.
 name: integration_system
 title: {en: Integration System, es: Sistema de Integración}
 summary:
-  en: Tells which services there are and how they do, and passes requests on to them.
+  en: "Lists the services and their health, and forwards requests to them."
   es: Dice qué servicios hay y cómo están, y les pasa las peticiones.
 
 settings:
   port: 8000
 
-# `/api/v1/kv-cache/*` answers here too, and `/api/v1/webhooks` for the tasks of all that is mounted.
+# `/api/v1/kv-cache/*` is served here too, and `/api/v1/webhooks` covers the tasks of all mounted services.
 kv_cache: true
 webhooks: true
 prefixes: [/api/v1/gateway]
@@ -21,7 +21,7 @@ mounts:
 
 routes:
   - route: POST /route
-    summary: {en: Passes a request on to a system., es: Pasa una petición a un sistema.}
+    summary: {en: Forwards a request to a system., es: Pasa una petición a un sistema.}
     body:
       target_system: {required: true, minLength: 1, maxLength: 63, example: gamma_app}
       endpoint: {required: true, minLength: 1, maxLength: 2000, example: /api/v1/content/types}
@@ -30,7 +30,7 @@ routes:
       headers:
         type: object
         description:
-          en: Taken, and not needed. The caller's own headers decide language and caching.
+          en: Accepted but ignored. The caller's own headers determine language and caching.
           es: Se aceptan y no hacen falta. Las cabeceras de quien llama deciden el idioma y la caché.
     action: route
     with:
@@ -49,7 +49,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /systems/route
-    summary: {en: Asks a system for one of its operations., es: Pide a un sistema una de sus operaciones.}
+    summary: {en: Calls an operation of a system., es: Pide a un sistema una de sus operaciones.}
     body:
       source_system: {required: true, minLength: 1, maxLength: 63, example: bul}
       target_system: {required: true, minLength: 1, maxLength: 63, example: gamma_app}
@@ -85,7 +85,7 @@ routes:
       created_at: "{{ now }}"
 
   - route: GET /systems
-    summary: {en: Every system and how it does., es: Todos los sistemas y cómo están.}
+    summary: {en: All systems and their health., es: Todos los sistemas y cómo están.}
     action: systems
     answer:
       systems: "{{ result.systems }}"
@@ -112,7 +112,7 @@ routes:
       error_message: "{{ result.system.error_message }}"
 
   - route: POST /systems/{system_name}/health-check
-    summary: {en: Looks how a system does., es: Mira cómo está un sistema.}
+    summary: {en: Checks the health of a system., es: Mira cómo está un sistema.}
     query: {system_name: {required: true, minLength: 1, maxLength: 63, example: gamma_app}}
     action: systems
     with: {system: "{{ request.system_name }}"}
@@ -124,7 +124,7 @@ routes:
       last_check: "{{ now }}"
 
   - route: POST /systems/health-check-all
-    summary: {en: Looks how all systems do., es: Mira cómo están todos los sistemas.}
+    summary: {en: Checks the health of all systems., es: Mira cómo están todos los sistemas.}
     action: systems
     answer:
       message: "{{ {'es': 'Comprobaciones hechas', 'en': 'Health checks completed'}[language] }}"
@@ -132,12 +132,12 @@ routes:
       timestamp: "{{ now }}"
 
   - route: GET /operations
-    summary: {en: What each system can be asked for., es: Lo que se puede pedir a cada sistema.}
+    summary: {en: The operations of each system., es: Lo que se puede pedir a cada sistema.}
     action: systems
     answer: "{{ result.operations }}"
 
   - route: GET /requests
-    summary: {en: The last requests that this node passed on., es: Las últimas peticiones que este nodo ha pasado.}
+    summary: {en: The latest requests that this node forwarded., es: Las últimas peticiones que este nodo ha pasado.}
     query:
       source_system: {minLength: 1, maxLength: 63}
       target_system: {minLength: 1, maxLength: 63}
@@ -150,14 +150,14 @@ routes:
     answer: "{{ result.requests }}"
 
   - route: GET /requests/{request_id}
-    summary: {en: "What came of a request between systems, whichever node passed it on.", es: "Lo que resultó de una petición entre sistemas, la pasara el nodo que la pasara."}
+    summary: {en: "The result of a request between systems, whichever node forwarded it.", es: "Lo que resultó de una petición entre sistemas, la pasara el nodo que la pasara."}
     find: "request/{{ request.request_id }}"
     action: recall
     with: {system: "{{ found.target_system }}", data: "{{ found }}"}
     answer: "{{ result.data }}"
 
   - route: GET /statistics
-    summary: {en: Sums of what this node has passed on since it started., es: Sumas de lo que este nodo ha pasado desde que arrancó.}
+    summary: {en: Totals of the requests that this node has forwarded since it started., es: Sumas de lo que este nodo ha pasado desde que arrancó.}
     action: passages
     answer:
       total_requests: "{{ result.total_requests }}"

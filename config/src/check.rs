@@ -91,11 +91,15 @@ fn check_cache(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
     if !cache.page_bytes.is_power_of_two() {
         let reason = format!("{} is not a power of two", cache.page_bytes);
-        refuse("cache.page_bytes", reason, "such as 4KiB, 64KiB or 2MiB");
+        refuse(
+            "cache.page_bytes",
+            reason,
+            "use a size such as 4KiB, 64KiB or 2MiB",
+        );
     }
     if cache.bytes_max < u64::from(cache.page_bytes) {
         let reason = format!(
-            "{} bytes do not hold one page of {} bytes",
+            "{} bytes is less than one page of {} bytes",
             cache.bytes_max, cache.page_bytes
         );
         refuse(
@@ -106,13 +110,13 @@ fn check_cache(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
     if cache.entry_bytes_max > cache.bytes_max {
         let reason = format!(
-            "{} bytes are more than cache.bytes_max, which is {}",
+            "{} bytes exceeds cache.bytes_max, which is {}",
             cache.entry_bytes_max, cache.bytes_max
         );
         refuse(
             "cache.entry_bytes_max",
             reason,
-            "entries take a part of the budget",
+            "entries share that budget: lower this value, or raise cache.bytes_max",
         );
     }
     let process = &loaded.settings.process;
@@ -153,7 +157,7 @@ fn check_doors(loaded: &Loaded, problems: &mut Vec<Problem>) {
             }
             (None, Some(_)) => {
                 let reason = format!("`{name}` has a profile and no port");
-                let hint = "write `settings: {port: NUMBER}` in the profile; 0 takes a free one";
+                let hint = "add `settings: {port: NUMBER}` to the profile; 0 picks a free port";
                 problems.push(problem(loaded, &key, "config.no_port", reason, hint));
             }
             (_, None) => {}
@@ -163,8 +167,8 @@ fn check_doors(loaded: &Loaded, problems: &mut Vec<Problem>) {
         let mut earlier = doors.iter().take(index);
         let clash = earlier.find(|(_, other)| other == door && door.port() != 0);
         if let Some((other, _)) = clash {
-            let reason = format!("{door} is the address of {other} too");
-            let hint = "give each door a port of its own";
+            let reason = format!("{door} is also used by {other}");
+            let hint = "give each listener its own port";
             let code = "config.contradiction";
             problems.push(problem(loaded, key, code, reason, hint));
         }
@@ -183,7 +187,7 @@ fn check_doors(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
     for (key, _, shown) in listening.iter().filter(|(_, host, _)| !host.is_loopback()) {
         let reason = format!(
-            "{shown} can be reached from other machines, and without auth.token_file anybody may come in"
+            "{shown} is reachable from other machines, and without auth.token_file there is no authentication"
         );
         let hint = "set auth.token_file (lines of `service token`), or bind 127.0.0.1";
         let code = "config.exposed_without_token";
@@ -204,8 +208,8 @@ fn check_tls(loaded: &Loaded, name: &str, door: &DoorSettings, problems: &mut Ve
                 loaded,
                 &format!("{name}.{word}"),
                 "config.contradiction",
-                format!("is missing, and without it the {name} door has no TLS at all"),
-                "name both tls_cert and tls_key, or neither, nor tls_client_ca",
+                format!("is missing, and the {name} listener needs it for TLS"),
+                "set both tls_cert and tls_key, or remove them and tls_client_ca",
             ));
         }
     }
@@ -222,8 +226,8 @@ fn check_issuer(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let is_asked = words.iter().any(|(_, given)| *given);
     for (key, given) in words {
         if is_asked && !given {
-            let reason = "is missing, and without it no signed token can be believed".to_owned();
-            let hint = "name jwt_keys, jwt_issuer and jwt_audience, or none of them";
+            let reason = "is missing, and JWTs cannot be verified without it".to_owned();
+            let hint = "set all of jwt_keys, jwt_issuer and jwt_audience, or none";
             problems.push(problem(loaded, key, "config.contradiction", reason, hint));
         }
     }

@@ -59,7 +59,7 @@ fn read_line(line: &str) -> Result<(String, String), &'static str> {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     {
-        return Err("the text before `=` is not a variable's name");
+        return Err("the text before `=` is not a valid variable name");
     }
     Ok((name.to_owned(), read_value(value.trim())?.to_owned()))
 }
@@ -124,7 +124,7 @@ mod tests {
             told,
             [
                 "the line has no `=`",
-                "the text before `=` is not a variable's name",
+                "the text before `=` is not a valid variable name",
                 "the quote is not closed",
                 "there is text after the closing quote",
             ]

@@ -57,7 +57,7 @@ pub(crate) fn read(name: &str, value: &str, origin: Origin, layer: Layer, heard:
                 code: "config.foreign_variable",
                 key: name.to_owned(),
                 origin: place.origin,
-                message: "is not a value this setting can have; it was passed over, as meant for another program".to_owned(),
+                message: "has a value that is invalid for this setting; ignored, because it is probably meant for another program".to_owned(),
                 hint: None,
             });
         }
@@ -101,16 +101,16 @@ fn unknown(name: &str, place: Place, heard: &mut Heard) {
     let hint = match closest(name, known.iter().map(String::as_str)) {
         Some(known) => format!("did you mean `{known}`?"),
         None if name.starts_with("ULTRAKV_") => {
-            "the variable of `cache.bytes_max` is `ULTRAKV_CACHE__BYTES_MAX`: section, two underscores, key".to_owned()
+            "write the section, two underscores and the key: `cache.bytes_max` is `ULTRAKV_CACHE__BYTES_MAX`".to_owned()
         }
-        None => "`ultrakv config schema` lists every key; that of `kv_cache.max_tokens` is `KV_CACHE_MAX_TOKENS`".to_owned(),
+        None => "`ultrakv config schema` lists every key; `kv_cache.max_tokens`, for example, is `KV_CACHE_MAX_TOKENS`".to_owned(),
     };
     heard.problems.push(Problem {
         code: "config.unknown_variable",
         key: place.written,
         origin: place.origin,
         given: None,
-        reason: "is not a variable of this program".to_owned(),
+        reason: "is not a known variable".to_owned(),
         hint: Some(hint),
     });
 }

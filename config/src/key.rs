@@ -178,7 +178,7 @@ const fn alias(path: &'static str, kind: Kind, of: &'static str, doc: &'static s
 
 /// A documented word whose feature does not exist yet.
 const fn not_yet(path: &'static str, kind: Kind, instead: &'static str) -> Key {
-    let doc = "Documented; accepted with a warning, because the feature does not exist yet.";
+    let doc = "From the original system; not implemented, and accepted with a warning.";
     Key {
         path,
         kind,
@@ -190,7 +190,7 @@ const fn not_yet(path: &'static str, kind: Kind, instead: &'static str) -> Key {
 
 /// A documented word that can only be one way.
 const fn always(path: &'static str, only: &'static str, because: &'static str) -> Key {
-    let doc = "Documented; always so, and any other value is answered with a warning.";
+    let doc = "From the original system; fixed, and any other value causes a warning.";
     Key {
         path,
         kind: Kind::Flag,

@@ -101,7 +101,7 @@ pub(crate) fn open(path: &Path, heard: &mut Heard) -> Option<String> {
         refuse(
             "config.unreadable",
             format!("cannot be read: {error}"),
-            "is the path right?",
+            "check the path",
         );
         return None;
     }
@@ -110,14 +110,14 @@ pub(crate) fn open(path: &Path, heard: &mut Heard) -> Option<String> {
         refuse(
             "config.unreadable",
             reason,
-            "no settings file is; is the path right?",
+            "check the path: this is too large for a settings file",
         );
         return None;
     }
     String::from_utf8(bytes)
         .map_err(|error| {
             let at = error.utf8_error().valid_up_to();
-            let reason = format!("is not UTF-8: byte {at} begins no character");
+            let reason = format!("is not UTF-8: invalid sequence at byte {at}");
             refuse("config.unreadable", reason, "save the file as UTF-8");
         })
         .ok()

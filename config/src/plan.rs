@@ -185,7 +185,7 @@ fn too_small(cache: &CacheSettings, block_paged_bytes: u64) -> Vec<PlanWarning> 
     };
     let each = match shards {
         1 => String::new(),
-        shards => format!(" that are left to each of {shards} shards"),
+        shards => format!(" available to each of {shards} shards"),
     };
     let mut warnings = Vec::new();
     let bytes = cache.bytes_max / shards;
@@ -227,8 +227,7 @@ fn warnings(
                     100 - share
                 ),
                 hint: format!(
-                    "raise it (max_tokens, KV_CACHE_MAX_TOKENS) towards {tokens_by_bytes}, leave it out, \
-                     or lower cache.bytes_max"
+                    "raise it (max_tokens, KV_CACHE_MAX_TOKENS) towards {tokens_by_bytes}, remove it, or lower cache.bytes_max"
                 ),
             });
         }
@@ -331,8 +330,8 @@ mod tests {
         assert_eq!(
             codes(64 << 20, Some(128), Devices::Count(4)),
             [
-                "the 16777216 bytes that are left to each of 4 shards do not hold one block",
-                "the 32 tokens that are left to each of 4 shards do not fill one block of 64"
+                "the 16777216 bytes available to each of 4 shards do not hold one block",
+                "the 32 tokens available to each of 4 shards do not fill one block of 64"
             ]
         );
         assert_eq!(

@@ -56,13 +56,16 @@ const _: () = {
         while foreign < FOREIGN.len() {
             assert!(
                 OURS[ours] != FOREIGN[foreign],
-                "one of our ports belongs to somebody else"
+                "a default port is commonly used by another program"
             );
             foreign += 1;
         }
         let mut other = ours + 1;
         while other < OURS.len() {
-            assert!(OURS[ours] != OURS[other], "two of our doors share a port");
+            assert!(
+                OURS[ours] != OURS[other],
+                "two listeners share a default port"
+            );
             other += 1;
         }
         ours += 1;

@@ -45,7 +45,7 @@ pub fn schema() -> Schema {
         SERVICES_SECTION.to_owned(),
         json!({
             "type": ["object", "null"],
-            "description": "The configured callers, by name.",
+            "description": "The configured services, by name.",
             "propertyNames": kind(Kind::Name),
             "additionalProperties": {
                 "type": ["object", "null"],

@@ -92,7 +92,7 @@ fn refuse_conflicts(heard: &mut Heard) {
             origin: given.origin.clone(),
             given: given.value.text(),
             reason: format!(
-                "says something else than {} ({}), and both mean {}",
+                "conflicts with {} ({}); both set {}",
                 earlier.written,
                 earlier.origin,
                 given.target.path()
@@ -248,7 +248,7 @@ fn warn(given: &Given) -> Option<Warning> {
         Meaning::NotYet { .. } if given.value == Value::Flag(false) => return None,
         Meaning::NotYet { instead } => (
             "config.not_yet",
-            format!("is documented but not built yet: {instead}"),
+            format!("is not implemented: {instead}"),
             None,
         ),
         Meaning::Always {
@@ -256,7 +256,7 @@ fn warn(given: &Given) -> Option<Warning> {
             because,
         } if given.value.text().as_deref() != Some(only) => (
             "config.not_possible",
-            format!("only `{only}` exists: {because}"),
+            format!("only `{only}` is supported: {because}"),
             None,
         ),
         Meaning::Alias {
@@ -265,15 +265,13 @@ fn warn(given: &Given) -> Option<Warning> {
         } => match given.value {
             Value::Count(tokens) if tokens < TOKENS_USEFUL_MIN => (
                 "config.small",
-                format!(
-                    "fewer than {TOKENS_USEFUL_MIN} tokens hardly ever hold a prefix worth reusing"
-                ),
+                format!("fewer than {TOKENS_USEFUL_MIN} tokens rarely hold a prefix worth reusing"),
                 Some("`ultrakv config plan` shows what each budget costs".to_owned()),
             ),
             _ if key.path == "kv_cache.cache_size" => (
                 "config.old_name",
-                "is the first version's name of max_tokens; it is obeyed".to_owned(),
-                Some("write `max_tokens` (KV_CACHE_MAX_TOKENS)".to_owned()),
+                "is the old name of max_tokens; its value is used".to_owned(),
+                Some("use `max_tokens` (KV_CACHE_MAX_TOKENS)".to_owned()),
             ),
             _ => return None,
         },

@@ -151,7 +151,7 @@ impl Kind {
                 parse_count(text, 1, DEVICES_MAX)
                     .map(Value::Count)
                     .map_err(|refusal| Refusal {
-                        hint: Some("`auto`, or a number".to_owned()),
+                        hint: Some("use `auto` or a number".to_owned()),
                         ..refusal
                     })
             }
@@ -233,8 +233,8 @@ fn parse_flag(text: &str) -> Result<Value, Refusal> {
         "true" | "yes" | "on" | "1" => Ok(Value::Flag(true)),
         "false" | "no" | "off" | "0" => Ok(Value::Flag(false)),
         _ => Err(wrong_type(
-            "is not a yes or no",
-            Some("write `true` or `false`"),
+            "is not a boolean",
+            Some("use `true` or `false`"),
         )),
     }
 }
@@ -250,7 +250,7 @@ fn parse_count(text: &str, min: u64, max: u64) -> Result<u64, Refusal> {
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(wrong_type(
             "is not a whole number",
-            Some("digits only, such as `4096`"),
+            Some("use digits only, such as `4096`"),
         ));
     }
     // Digits that do not fit in 64 bits are above every bound.
@@ -272,7 +272,7 @@ fn within(value: u64, min: u64, max: u64, show: fn(u64) -> String) -> Result<u64
 }
 
 fn parse_bytes(text: &str, min: u64, max: u64) -> Result<Value, Refusal> {
-    let hint = "a number with an optional unit, such as `512MiB`, `2GiB` or `1073741824`";
+    let hint = "use a number with an optional unit, such as `512MiB`, `2GiB` or `1073741824`";
     let size: bytesize::ByteSize = text
         .parse()
         .map_err(|_| wrong_type("is not a number of bytes", Some(hint)))?;
@@ -282,7 +282,7 @@ fn parse_bytes(text: &str, min: u64, max: u64) -> Result<Value, Refusal> {
 fn parse_ratio(text: &str, min: f64, max: f64) -> Result<Value, Refusal> {
     let value: f64 = text
         .parse()
-        .map_err(|_| wrong_type("is not a number", Some("such as `0.8`")))?;
+        .map_err(|_| wrong_type("is not a number", Some("use a number such as `0.8`")))?;
     if value.is_finite() && (min..=max).contains(&value) {
         Ok(Value::Ratio(value))
     } else {
@@ -294,9 +294,9 @@ fn parse_ratio(text: &str, min: f64, max: f64) -> Result<Value, Refusal> {
 }
 
 fn parse_time(text: &str, min_ms: u64, max_ms: u64) -> Result<Value, Refusal> {
-    let hint = "a number with its unit, such as `500ms`, `30s` or `1h`";
-    let time = humantime::parse_duration(text)
-        .map_err(|_| wrong_type("is not a span of time", Some(hint)))?;
+    let hint = "use a number with a unit, such as `500ms`, `30s` or `1h`";
+    let time =
+        humantime::parse_duration(text).map_err(|_| wrong_type("is not a duration", Some(hint)))?;
     let (min, max) = (Duration::from_millis(min_ms), Duration::from_millis(max_ms));
     if time < min {
         let least = humantime::format_duration(min);
@@ -320,7 +320,7 @@ fn parse_address(text: &str) -> Result<Value, Refusal> {
         .map(Value::Address)
         .map_err(|_| {
             let hint =
-                "an IP address and a port, such as `127.0.0.1:7800`; port 0 lets the system choose";
+                "use an IP address and a port, such as `127.0.0.1:7800`; port 0 picks a free one";
             wrong_type("is not an address", Some(hint))
         })
 }
@@ -332,7 +332,7 @@ fn parse_host(text: &str) -> Result<Value, Refusal> {
     text.parse().map(Value::Host).map_err(|_| {
         wrong_type(
             "is not an IP address",
-            Some("such as `127.0.0.1`; names are not looked up"),
+            Some("use an address such as `127.0.0.1`; host names are not resolved"),
         )
     })
 }
@@ -346,7 +346,7 @@ fn parse_name(text: &str) -> Result<Value, Refusal> {
     if fits {
         return Ok(Value::Text(text.to_owned()));
     }
-    let hint = format!("1 to {NAME_CHARS_MAX} of a-z, 0-9, `-`, `_` and `.`");
+    let hint = format!("use 1 to {NAME_CHARS_MAX} characters from a-z, 0-9, `-`, `_` and `.`");
     Err(wrong_type("is not a name", Some(&hint)))
 }
 
@@ -364,7 +364,7 @@ fn parse_choice(text: &str, names: &'static [&'static str]) -> Result<Value, Ref
         Some(name) => format!("did you mean `{name}`? Possible: {all}"),
         None => format!("possible: {all}"),
     };
-    Err(wrong_type("is none of the possible words", Some(&hint)))
+    Err(wrong_type("is not one of the allowed values", Some(&hint)))
 }
 
 #[cfg(test)]
@@ -405,11 +405,11 @@ mod tests {
             max_ms: 60_000,
         };
         check(time, "30s", Ok(Value::Time(Duration::from_secs(30))));
-        check(time, "30", Err("is not a span of time"));
+        check(time, "30", Err("is not a duration"));
         check(time, "1ms", Err("must be at least 1s"));
         check(time, "1h", Err("must be at most 1m"));
         check(Kind::Flag, "YES", Ok(Value::Flag(true)));
-        check(Kind::Flag, "maybe", Err("is not a yes or no"));
+        check(Kind::Flag, "maybe", Err("is not a boolean"));
         check(
             Kind::Ratio { min: 0.0, max: 1.0 },
             "NaN",

@@ -3,37 +3,37 @@
 #   ultrakv config check --config config/templates/kv_cache_production.yaml
 #   ultrakv start        --config config/templates/kv_cache_production.yaml
 #
-# Every documented key of `kv_cache` is here. A key marked "not yet" is accepted and answered with a warning that says
-# what happens instead; delete the line to silence it. Our own settings follow, all at their defaults and commented
-# out. `ultrakv config schema` describes every key, `ultrakv config show` prints what is in force and why.
+# This file has every `kv_cache` key of the original system. A key marked "not yet" is not implemented and causes a
+# warning; delete the line to silence it. Examples of UltraKV's own settings follow, commented out.
+# `ultrakv config schema` describes every key; `ultrakv config show` prints the effective values and their sources.
 
 preset: production  # development, production, high_performance, memory_efficient, bulk_processing
 
 kv_cache:
   enabled: true
 
-  # Shape of the model. A loaded model has its own; these two are read by `ultrakv config plan`.
+  # Shape of the model. A loaded model uses its own; these two are read by `ultrakv config plan`.
   num_heads: 16
   head_dim: 128
 
-  # Size. max_tokens counts tokens; whichever of the two budgets is reached first binds.
+  # Size. max_tokens counts tokens; the first of the two budgets to be reached applies.
   max_tokens: 16384
   max_memory_mb: 8192
   block_size: 256
-  # cache_size: 16384            # the first version's name of max_tokens
+  # cache_size: 16384            # the old name of max_tokens
 
-  # Who goes first when room is needed, and how blocks are stored: lru, lfu, adaptive, paged, compressed, quantized.
+  # Eviction policy and block encoding: lru, lfu, adaptive, paged, compressed, quantized.
   cache_strategy: adaptive
   cache_mode: inference
   enable_gc: true
-  gc_threshold: 0.8              # the share of the budget at which eviction starts
+  gc_threshold: 0.8              # the fraction of the budget at which eviction starts
   dtype: float16                 # float32, float16, bfloat16
   monitor_memory: true
 
-  # Blocks stored smaller. Without loss about 0.86 of the original size can be had in float16; the documented 0.3 takes
+  # Compression. The best lossless ratio for float16 is about 0.86; the original system's 0.3 needs
   # use_quantization: true and a service that accepts the error: services.<name>.error_max of 0.3 or more.
   use_compression: true
-  compression_ratio: 0.9         # stored bytes over original bytes
+  compression_ratio: 0.9         # ratio of stored to original bytes
   use_quantization: false
   # quantization_bits: 8         # 8 or 4; read with use_quantization: true
   compression_method: svd        # svd, lowrank, sparse: none of them can restore a block, so none is used
@@ -46,24 +46,24 @@ kv_cache:
   # device: cuda
   # use_cuda: true
 
-  # Not yet: a cache that outlives a restart.
+  # Not yet: persistence across restarts.
   enable_persistence: true
   persistence_path: /data/kv_cache
 
-  # Blocks fetched from other nodes of a cluster before they are asked for.
+  # Prefetch blocks from other nodes of the cluster.
   enable_prefetch: true
   prefetch_size: 8
 
-  # Not yet: warming and profiling ahead of requests.
+  # Not yet: warm-up and profiling.
   enable_warmup: false
   warmup_samples: 100
   enable_profiling: false
 
-  # More than one node takes certificates, and cluster.certs: docs/operations.md, "A cluster". These words cannot.
+  # These keys have no effect: cluster.certs enables clustering. See docs/operations.md, "A cluster".
   enable_distributed: false
   distributed_backend: nccl      # nccl, gloo, mpi
 
-  # Services are always kept apart and always served asynchronously.
+  # Services are always isolated and always served asynchronously.
   multi_tenant: false
   tenant_isolation: true
   enable_async: true
@@ -73,7 +73,7 @@ kv_cache:
   # min_tokens: 128              # not yet
 
 # http:
-#   bind: 127.0.0.1:7800         # another address needs auth.token_file, or another proof
+#   bind: 127.0.0.1:7800         # another address needs auth.token_file, or another form of authentication
 # admin:
 #   bind: 127.0.0.1:7801
 # auth:

@@ -123,7 +123,7 @@ fn closed(error: &StartError) -> Failure {
     };
     Failure {
         status,
-        ..Failure::caused("opening the doors", error).hint(error.hint())
+        ..Failure::caused("opening the listeners", error).hint(error.hint())
     }
 }
 
@@ -145,7 +145,7 @@ async fn model(settings: &Settings) -> Result<Option<Engine>, Failure> {
     if servers.is_empty() {
         return load_model(settings).await.map(Some);
     }
-    tracing::info!(?servers, "servers of others answer for the model");
+    tracing::info!(?servers, "using remote model servers");
     Ok(None)
 }
 
@@ -181,7 +181,9 @@ async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
         "the model is loaded"
     );
     if info.reference {
-        tracing::info!("this is the seeded reference model: real arithmetic, text without meaning");
+        tracing::info!(
+            "using the seeded reference model: the computation is real, but its text is meaningless"
+        );
     }
     Ok(engine)
 }

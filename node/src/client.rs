@@ -54,7 +54,7 @@ impl NodeClient {
         } else {
             let message = format!("{base}: is not an http:// or https:// address");
             return Err(Failure::new(Status::Usage, message)
-                .hint(format!("such as `{flag} http://127.0.0.1:7800`")));
+                .hint(format!("use a URL such as `{flag} http://127.0.0.1:7800`")));
         };
         Ok(Self {
             http,
@@ -109,11 +109,12 @@ impl NodeClient {
                 Status::Unauthorized,
                 format!("{url}: {}", problem(status, &text)),
             )
-            .hint("give a token the node knows: --token-file FILE"));
+            .hint("pass a valid token with --token-file FILE"));
         }
         let parsed = serde_json::from_str(&text).map_err(|_| {
             let message = format!("{url}: {}", problem(status, &text));
-            Failure::new(Status::Failed, message).hint("is this the address of an UltraKV node?")
+            Failure::new(Status::Failed, message)
+                .hint("check that this is the address of an UltraKV node")
         })?;
         Ok(Answer {
             url,
@@ -133,7 +134,7 @@ impl NodeClient {
             match response.chunk().await {
                 Ok(Some(chunk)) if bytes.len() + chunk.len() > ANSWER_BYTES_MAX => {
                     let message =
-                        format!("{url}: the answer is longer than {ANSWER_BYTES_MAX} bytes");
+                        format!("{url}: the response is larger than {ANSWER_BYTES_MAX} bytes");
                     return Err(Failure::new(Status::Failed, message));
                 }
                 Ok(Some(chunk)) => bytes.extend_from_slice(&chunk),
@@ -148,18 +149,18 @@ impl NodeClient {
             let limit = humantime::format_duration(self.timeout);
             return Failure::new(
                 Status::Unreachable,
-                format!("{url}: no answer within {limit}"),
+                format!("{url}: no response within {limit}"),
             )
-            .hint("--timeout waits longer");
+            .hint("raise --timeout");
         }
         let flag = self.flag;
         if error.is_builder() {
             return Failure::new(Status::Usage, format!("{url}: is not an address"))
-                .hint(format!("such as `{flag} http://127.0.0.1:7800`"));
+                .hint(format!("use a URL such as `{flag} http://127.0.0.1:7800`"));
         }
         let reason = innermost(error);
         Failure::new(Status::Unreachable, format!("{url}: {reason}")).hint(format!(
-            "is a node running there? `ultrakv start` starts one; {flag} names another"
+            "start a node with `ultrakv start`, or pass another address with {flag}"
         ))
     }
 }
@@ -170,9 +171,9 @@ impl Answer {
         let Self { url, status, body } = self;
         if status.is_success() {
             return serde_json::from_value(body).map_err(|error| {
-                let message = format!("{url}: the answer is not as expected: {error}");
+                let message = format!("{url}: unexpected response: {error}");
                 Failure::new(Status::Failed, message)
-                    .hint("is the node of another version than this program?")
+                    .hint("check that the node runs the same version as this program")
             });
         }
         let how = match status {
@@ -183,7 +184,7 @@ impl Answer {
         };
         let word = |name: &str| body.get(name).and_then(Value::as_str).map(one_line);
         let code = word("code").map_or_else(String::new, |code| format!("[{code}]"));
-        let detail = word("detail").unwrap_or_else(|| format!("answered {status}"));
+        let detail = word("detail").unwrap_or_else(|| format!("HTTP {status}"));
         let failure = Failure::new(how, format!("error{code}: {detail}"));
         Err(match word("hint").filter(|hint| !hint.is_empty()) {
             Some(hint) => failure.hint(hint),
@@ -199,7 +200,7 @@ pub(crate) fn plain_client() -> Result<Client, Failure> {
         .no_proxy()
         .tls_certs_only([])
         .build()
-        .map_err(|error| Failure::caused("making an HTTP client", &error))
+        .map_err(|error| Failure::caused("creating an HTTP client", &error))
 }
 
 /// A client of doors that speak HTTPS.
@@ -215,8 +216,8 @@ fn safe_client(trust: &TrustArguments) -> Result<Client, Failure> {
         client = client.identity(identity.map_err(|error| no_pem(path, &error))?);
     }
     client.build().map_err(|error| {
-        Failure::caused("making an HTTPS client", &error)
-            .hint("--ca FILE names the authority of the door's certificate")
+        Failure::caused("creating an HTTPS client", &error)
+            .hint("pass the CA of the listener's certificate with --ca FILE")
     })
 }
 
@@ -228,7 +229,7 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 fn no_pem(path: &Path, error: &reqwest::Error) -> Failure {
-    let doing = format!("{}: holds no certificate in PEM", path.display());
+    let doing = format!("{}: contains no PEM certificate", path.display());
     Failure {
         status: Status::Usage,
         ..Failure::caused(&doing, error)
@@ -243,7 +244,7 @@ fn problem(status: StatusCode, text: &str) -> String {
         .and_then(|problem| problem.get("detail").or_else(|| problem.get("title")))
         .and_then(Value::as_str)
         .unwrap_or_else(|| text.lines().next().unwrap_or_default());
-    format!("answered {status}: {}", one_line(detail))
+    format!("HTTP {status}: {}", one_line(detail))
 }
 
 /// The innermost cause, which is the system's own word, such as "Connection refused".
@@ -287,7 +288,7 @@ pub(crate) fn read_token(path: &Path, preferred: Option<&str>) -> Result<String,
         .or_else(|| lines.next())
         .and_then(|line| line.split_whitespace().next_back())
         .map(str::to_owned)
-        .ok_or_else(|| Failure::new(Status::Usage, format!("{shown}: holds no token")))
+        .ok_or_else(|| Failure::new(Status::Usage, format!("{shown}: contains no token")))
 }
 
 #[cfg(test)]
@@ -354,7 +355,7 @@ mod tests {
             bare(503),
             Err((
                 Status::Unhealthy,
-                "error: answered 503 Service Unavailable".to_owned()
+                "error: HTTP 503 Service Unavailable".to_owned()
             ))
         );
         assert_eq!(bare(504).map_err(|told| told.0), Err(Status::Unreachable));
@@ -384,12 +385,12 @@ mod tests {
         let detail = r#"{"title": "t", "detail": "no such service"}"#;
         assert_eq!(
             problem(StatusCode::NOT_FOUND, detail),
-            "answered 404 Not Found: no such service"
+            "HTTP 404 Not Found: no such service"
         );
         let page = "<html>\u{7}\n<body>";
         assert_eq!(
             problem(StatusCode::BAD_GATEWAY, page),
-            "answered 502 Bad Gateway: <html>"
+            "HTTP 502 Bad Gateway: <html>"
         );
     }
 }

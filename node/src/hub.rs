@@ -79,7 +79,7 @@ async fn resolve(given: &Path, part: Part, watch: &mut dyn Watch) -> Result<Path
     };
     let (model, commit) = (kept.model, kept.commit);
     watch.warn(&format!(
-        "{error}; {model} is taken as it was fetched before, at commit {commit}"
+        "{error}; using the cached copy of {model}, at commit {commit}"
     ));
     Ok(kept.folder)
 }

@@ -73,7 +73,7 @@ fn flags(arguments: &SettingsArguments) -> Result<Vec<FlagValue>, Failure> {
         let Some((key, value)) = pair.split_once('=') else {
             let message = format!("--set {pair}: there is no `=`");
             return Err(Failure::new(Status::Usage, message)
-                .hint("write a key and its value, such as `--set cache.bytes_max=2GiB`"));
+                .hint("give a key and its value, such as `--set cache.bytes_max=2GiB`"));
         };
         flags.push(flag(key.trim(), value, "--set"));
     }

@@ -88,7 +88,7 @@ pub(crate) async fn close(
     tokio::select! {
         outcome = close_in_order(running, grace) => outcome,
         name = interrupts.next() => {
-            tracing::warn!(signal = name, "a second signal: ending now");
+            tracing::warn!(signal = name, "received a second signal: exiting now");
             Err(Failure::told(Status::Failed))
         }
     }
@@ -113,13 +113,13 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
             tracing::warn!(
                 handed_over,
                 kept,
-                "some slots were not handed over: others serve them once this node's tenure has run out"
+                "some slots were not handed over: other members take them over when this node's tenure expires"
             );
         }
     } else if aside.kept > 0 && cluster.status().members.len() > 1 {
         tracing::warn!(
             kept = aside.kept,
-            "no other member is up to take this node's slots: entries that only it has are lost"
+            "no other member is up to take this node's slots: entries that only it holds are lost"
         );
     }
     // Whoever spreads requests sends them here until it has looked at `/readyz` again.

@@ -54,7 +54,7 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
     };
     let filter = EnvFilter::try_new(&directives).map_err(|error| {
         Failure::new(Status::Usage, format!("error[config.wrong_type]: log.level: {level}: {error}"))
-            .hint("a level (error, warn, info, debug, trace), or directives such as `info,ultrakv_gateway=debug`")
+            .hint("use a level (error, warn, info, debug, trace), or directives such as `info,ultrakv_gateway=debug`")
     })?;
     let text = match settings.format {
         LogFormat::Text => true,
@@ -83,7 +83,7 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
             .location()
             .map(ToString::to_string)
             .unwrap_or_default();
-        let said = panic.payload_as_str().unwrap_or("no words");
+        let said = panic.payload_as_str().unwrap_or("no message");
         tracing::error!(place, "panicked: {said}");
     }));
     Ok(())

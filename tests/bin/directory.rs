@@ -92,7 +92,7 @@ fn tell(directory: &Directory, shard: &mut Shard, changes: Vec<Change>) -> Resul
             changes: now.to_vec(),
         };
         ensure!(batch.push(&report), "a report did not fit a batch");
-        let sections = decode(&batch.finish()).context("an own batch cannot be read")?;
+        let sections = decode(&batch.finish()).context("cannot decode a generated batch")?;
         directory.apply(&sections);
         left = later;
     }
@@ -102,7 +102,7 @@ fn tell(directory: &Directory, shard: &mut Shard, changes: Vec<Change>) -> Resul
 fn add(address: &BlockAddress) -> Result<Change> {
     Ok(Change::Add {
         place: Place::of(address),
-        form: Form::new(Tier::Host, 0).context("no form")?,
+        form: Form::new(Tier::Host, 0).context("invalid block form")?,
     })
 }
 
@@ -116,8 +116,11 @@ fn shards(directory: &Directory) -> Result<Vec<Shard>> {
             shard: 0,
             boot,
         };
-        ensure!(batch.push(&Section::Open(life)), "no room for a life");
-        directory.apply(&decode(&batch.finish()).context("an own batch cannot be read")?);
+        ensure!(
+            batch.push(&Section::Open(life)),
+            "the shard's incarnation does not fit in the batch"
+        );
+        directory.apply(&decode(&batch.finish()).context("cannot decode a generated batch")?);
         shards.push(Shard { boot, sequence: 0 });
     }
     Ok(shards)
@@ -261,7 +264,7 @@ fn hashing(blocks: u64) -> Result<Duration> {
         );
     }
     times.sort_unstable();
-    times.get(times.len() / 2).copied().context("no time")
+    times.get(times.len() / 2).copied().context("no timings")
 }
 
 #[expect(

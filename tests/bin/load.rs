@@ -69,7 +69,7 @@ async fn client(
         let text = answer.text().await?;
         latencies.saturating_record(u64::try_from(began.elapsed().as_micros())?);
         if !status.is_success() {
-            bail!("request {number} was answered {status}: {text}");
+            bail!("request {number} returned {status}: {text}");
         }
         if let Some(expected) = &arguments.expect {
             let said: serde_json::Value = serde_json::from_str(&text)?;
@@ -90,7 +90,7 @@ async fn main() -> Result<()> {
         .context("reading the bodies")?;
     let bodies: Arc<Vec<String>> = Arc::new(text.lines().map(str::to_owned).collect());
     if bodies.is_empty() {
-        bail!("{} holds no body", arguments.bodies.display());
+        bail!("{} contains no request body", arguments.bodies.display());
     }
     let next = Arc::new(AtomicU64::new(0));
     let began = Instant::now();

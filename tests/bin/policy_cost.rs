@@ -192,7 +192,7 @@ fn hit_ns(full: &mut Full, ends: &[BlockId]) -> f64 {
     for some in order.chunks(FOUND) {
         for end in some {
             let path = std::iter::successors(Some(*end), |id| full.forest.parent(*id));
-            assert_eq!(path.count(), CHAIN, "chains were looked for whole");
+            assert_eq!(path.count(), CHAIN, "expected a complete chain");
         }
         let began = cpu_ns();
         for end in some {

@@ -33,7 +33,7 @@ const FAILS_OVER_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 const PROCESS: &str = "/api/v1/kv-cache/process";
 /// What a node logs when it starts in a cluster that cannot fail over.
-const NO_FAILOVER: &str = "no failover is promised";
+const NO_FAILOVER: &str = "failover is not guaranteed";
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 

@@ -312,11 +312,15 @@ fn operators_ask_the_cluster_and_are_told_what_one_node_cannot_do() {
     let ask = |words: &[&str], code: i32, told: &[&str]| {
         says(&[words, &["--admin", &admin]].concat(), code, told);
     };
-    ask(&["cluster", "status"], 0, &["1 of 1 voters answer", "one"]);
+    ask(
+        &["cluster", "status"],
+        0,
+        &["1 of 1 voters reachable", "one"],
+    );
     ask(
         &["cluster", "layout"],
         0,
-        &["one (asked)", "16 384", "plan 1"],
+        &["one (queried)", "16 384", "plan 1"],
     );
     ask(
         &["cluster", "layout", "-o", "json"],
@@ -329,7 +333,7 @@ fn operators_ask_the_cluster_and_are_told_what_one_node_cannot_do() {
     ask(
         &["cluster", "job", &id[..4]],
         2,
-        &["no job's id begins", "hint:"],
+        &["no job has an id that begins", "hint:"],
     );
     ask(
         &["cluster", "job", id, "--cancel"],
@@ -346,7 +350,7 @@ fn operators_ask_the_cluster_and_are_told_what_one_node_cannot_do() {
         1,
         &["error[last_member]"],
     );
-    ask(&["node", "drain", "two"], 2, &["no member is called two"]);
+    ask(&["node", "drain", "two"], 2, &["no member is named two"]);
     ask(
         &["node", "forget", "one"],
         1,
@@ -388,7 +392,13 @@ async fn operators_ask_which_blocks_go_next_and_why() {
     ask(
         &["policy", "--classes"],
         0,
-        &["policy adaptive", "would go next", key, "ghosts", "turn 1"],
+        &[
+            "policy adaptive",
+            "next to be evicted",
+            key,
+            "ghosts",
+            "turn 1",
+        ],
     );
     ask(
         &["explain", key],
@@ -517,7 +527,7 @@ fn the_templates_load_as_they_are() {
     let said = ultrakv(&arguments, &[], COMMAND_WITHIN).expect("it runs");
     assert_eq!(said.code, Some(0), "{}{}", said.out, said.err);
     assert!(
-        format!("{}{}", said.out, said.err).contains("not built yet"),
+        format!("{}{}", said.out, said.err).contains("is not implemented"),
         "{}{}",
         said.out,
         said.err
@@ -526,7 +536,7 @@ fn the_templates_load_as_they_are() {
 
 #[test]
 fn the_demo_says_when_a_folder_holds_no_model() {
-    let told = ["node-1 ended before it was ready", "/nowhere"];
+    let told = ["node-1 exited before it was ready", "/nowhere"];
     says(&["demo", "--model", "/nowhere"], 1, &told);
 }
 

@@ -133,7 +133,7 @@ async fn a_model_is_fetched_by_its_name_and_served_under_it() {
     // Whoever has a model needs no hub.
     let node = desk.node("info", &[("HF_ENDPOINT", NOWHERE)]);
     let log = node.log().expect("its log");
-    assert!(log.contains("is taken as it was fetched before"), "{log}");
+    assert!(log.contains("using the cached copy of"), "{log}");
     let models = reqwest::get(node.http("/v1/models")).await;
     let models: Value = models.expect("an answer").json().await.expect("JSON");
     assert_eq!(models["data"][0]["id"], MODEL);

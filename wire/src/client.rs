@@ -98,7 +98,7 @@ impl Kind {
 #[non_exhaustive]
 pub enum Malformed {
     /// Wrong magic, reserved bytes that are not zero, or a kind that is no request.
-    #[error("the frame does not begin as a request of version {VERSION}")]
+    #[error("the frame does not start with a version {VERSION} request header")]
     Head,
     /// The body or its JSON is too long.
     #[error("the frame or its JSON is longer than {0} bytes")]
@@ -107,14 +107,14 @@ pub enum Malformed {
     #[error("the counts and lengths in the frame do not add up to its body")]
     Length,
     /// No key, or too many.
-    #[error("a chain has 1 to {KEYS_MAX} keys")]
+    #[error("a chain must have 1 to {KEYS_MAX} keys")]
     KeyCount,
     /// An empty key, or too long a one.
-    #[error("a key has 1 to {KEY_BYTES_MAX} bytes")]
+    #[error("a key must be 1 to {KEY_BYTES_MAX} bytes")]
     KeyLength,
     /// Items out of order or beyond the chain, or an offset without a region.
     #[error(
-        "items select keys of the chain in increasing order, and have an offset only with a region"
+        "items must select keys of the chain in increasing order, and may have an offset only with a region"
     )]
     Item,
 }

@@ -13,7 +13,7 @@ use crate::hex_id;
 
 /// The machine refused to give random bytes.
 #[derive(Debug, thiserror::Error)]
-#[error("the operating system gave no random bytes: {reason}")]
+#[error("cannot get random bytes from the operating system: {reason}")]
 pub struct EntropyError {
     reason: String,
 }

@@ -36,16 +36,16 @@ pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
             warn(
                 "config.no_effect",
                 key,
-                "does nothing: without cluster.certs the node is a cluster of one, in memory",
-                "set cluster.certs, or leave this out",
+                "has no effect: without cluster.certs the node runs standalone, in memory",
+                "set cluster.certs, or remove this setting",
             );
         }
     } else if cluster.bulk_plain && !cluster.bulk_bind.ip().is_loopback() {
         warn(
             "config.plain_bulk",
             "cluster.bulk_plain",
-            "whoever reaches cluster.bulk_bind can read and forge block bytes: they travel without TLS",
-            "leave it out, unless nobody but the nodes reaches that network",
+            "blocks travel without TLS, so anyone who can reach cluster.bulk_bind can read and forge them",
+            "remove this setting unless only the nodes can reach that network",
         );
     }
 }
@@ -79,7 +79,8 @@ fn check_beats(loaded: &Loaded, problems: &mut Vec<Problem>) {
         let reason = format!(
             "cluster.heartbeat_ms, which is {beat}, must be below half of cluster.election_ms_min, which is {min}"
         );
-        let hint = "one heartbeat that is lost must not be an election; such as 60 and 200";
+        let hint =
+            "use values such as 60 and 200, so that one lost heartbeat does not start an election";
         refuse(loaded, problems, keys, (reason, hint));
     }
     if min >= max {
@@ -87,7 +88,8 @@ fn check_beats(loaded: &Loaded, problems: &mut Vec<Problem>) {
         let reason = format!(
             "cluster.election_ms_min, which is {min}, must be below cluster.election_ms_max, which is {max}"
         );
-        let hint = "voters that all wait equally long all stand at once; such as 200 and 400";
+        let hint =
+            "use values such as 200 and 400, so that voters do not all start an election at once";
         refuse(loaded, problems, keys, (reason, hint));
     }
 }
@@ -101,9 +103,8 @@ fn check_alone(loaded: &Loaded, problems: &mut Vec<Problem>) {
     ];
     for (key, asked) in asked {
         if asked {
-            let reason =
-                "needs cluster.certs, which is not set: nodes know each other by certificates";
-            let hint = "make them with `ultrakv certs`, then set cluster.certs (--certs) and node.data (--data)";
+            let reason = "needs cluster.certs, which is not set: nodes authenticate each other with certificates";
+            let hint = "create them with `ultrakv certs`, then set cluster.certs (--certs) and node.data (--data)";
             refuse(loaded, problems, [key; 2], (reason.to_owned(), hint));
         }
     }
@@ -112,9 +113,9 @@ fn check_alone(loaded: &Loaded, problems: &mut Vec<Problem>) {
 fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let settings = &loaded.settings;
     if settings.node.data.is_none() {
-        let reason =
-            "needs node.data, which is not set: a member's log and votes must outlive the process";
-        let hint = "set node.data (--data) to a folder of the node's own, on a disk that is kept";
+        let reason = "needs node.data, which is not set: a member's Raft log and votes must survive a restart";
+        let hint =
+            "set node.data (--data) to a directory on a persistent disk that only this node uses";
         refuse(
             loaded,
             problems,
@@ -145,7 +146,7 @@ fn check_places(loaded: &Loaded, problems: &mut Vec<Problem>) {
     for (key, bind, advertise, said) in dialled {
         if bind.ip().is_unspecified() && said.is_none() {
             let reason = format!(
-                "{bind} is every address of this machine, and none that others can dial: {advertise} is not set"
+                "{bind} is a wildcard address that peers cannot connect to, and {advertise} is not set"
             );
             let hint = format!(
                 "set {advertise} to a host and port such as `node-1:{}`",
@@ -160,8 +161,8 @@ fn check_places(loaded: &Loaded, problems: &mut Vec<Problem>) {
         ("admin.bind", settings.admin.bind),
     ] {
         if cluster.bulk_bind == bind && bind.port() != 0 {
-            let reason = format!("{bind} is the address of {door} too");
-            let hint = "give each door a port of its own";
+            let reason = format!("{bind} is also used by {door}");
+            let hint = "give each listener its own port";
             refuse(
                 loaded,
                 problems,

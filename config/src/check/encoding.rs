@@ -77,7 +77,7 @@ pub(super) fn check_order(
         _ => return,
     };
     let reason = "would have no effect under this strategy".to_owned();
-    let hint = "order `quantize` with it; for a ratio without loss, `compress`";
+    let hint = "also enable `quantize`, or `compress` for a lossless ratio";
     problems.push(problem(loaded, word, CONTRADICTION, reason, hint));
 }
 
@@ -91,23 +91,22 @@ impl Section<'_> {
         let (word, instead) = match strategy {
             Strategy::Compressed if self.said.compress == Some(false) => (
                 "compress",
-                "`adaptive` is the same order of eviction over raw blocks",
+                "`adaptive` has the same eviction order and stores raw blocks",
             ),
-            Strategy::Quantized if self.said.quantize == Some(false) => (
-                "quantize",
-                "`compressed` stores blocks smaller without loss",
-            ),
+            Strategy::Quantized if self.said.quantize == Some(false) => {
+                ("quantize", "`compressed` compresses blocks losslessly")
+            }
             _ => return None,
         };
         let name = strategy.name();
-        let reason = format!("is false, and the strategy `{name}` is nothing else");
-        Some((word, reason, format!("drop one of the two; {instead}")))
+        let reason = format!("is false, but the strategy `{name}` requires it");
+        Some((word, reason, format!("remove one of the two; {instead}")))
     }
 
     fn out_of_reach(&self, dtype: KvDtype) -> Vec<Contradiction> {
         if let Some(bits) = self.said.bits.filter(|bits| Rung::of_bits(*bits).is_none()) {
-            let reason = format!("{bits} bits a number are not a rung of the ladder");
-            return vec![(BITS, reason, "write 8 or 4".to_owned())];
+            let reason = format!("there is no codec with {bits} bits per number");
+            return vec![(BITS, reason, "use 8 or 4".to_owned())];
         }
         let bound = self.bound_services();
         if bound.is_empty() {
@@ -138,11 +137,11 @@ impl Section<'_> {
         let (wanted, best) = (self.said.ratio()?, best_exact(dtype));
         (wanted < best && self.any_service(ServiceStorage::is_encoded)).then(|| {
             let reason = format!(
-                "{wanted} of the original size cannot be had without loss: {best} is the best ratio possible for {}",
+                "{wanted} of the original size is unreachable with lossless compression: {best} is the best ratio possible for {}",
                 dtype.name()
             );
             let hint = format!(
-                "raise it to that, or let blocks lose what a service accepts: {}.quantize (use_quantization) and \
+                "raise it to that ratio, or allow lossy storage with {}.quantize (use_quantization) and \
                  services.<name>.error_max",
                 self.path
             );
@@ -156,12 +155,12 @@ impl Section<'_> {
         let wanted = self.said.ratio().filter(|wanted| *wanted < best)?;
         let (why, hint) = match self.said.bits {
             Some(bits) => (
-                format!("is less than {bits} bits a number take, which is {best}"),
-                format!("drop {}.{BITS}, or raise the ratio", self.path),
+                format!("is unreachable with {bits} bits per number: the best ratio is {best}"),
+                format!("remove {}.{BITS}, or raise the ratio", self.path),
             ),
             None => (
-                format!("cannot be had at any accepted error: {best} is the best ratio possible"),
-                "raise it".to_owned(),
+                format!("is unreachable at any error_max: {best} is the best ratio possible"),
+                "raise the ratio".to_owned(),
             ),
         };
         let reason = format!("{wanted} of the original size {why} for {}", dtype.name());
@@ -185,14 +184,13 @@ fn beyond_contract(
     }
     let (needed, best) = (share(rung.error_ppm()), best_lossy(dtype, accepted));
     let reason = format!(
-        "asks for {}, which costs attention about {needed} of its output, and the service `{service}` accepts {}: {best} is the \
-         best ratio possible for it",
+        "requires {}, which causes a relative error of about {needed} in the attention output, but the service `{service}` \
+         accepts {}: {best} is the best ratio possible for it",
         rung.name(),
         share(accepted),
     );
-    let hint = format!(
-        "raise services.{service}.error_max to {needed}, or ask for a ratio that it allows"
-    );
+    let hint =
+        format!("raise services.{service}.error_max to {needed}, or choose a ratio that it allows");
     Some((word, reason, hint))
 }
 
@@ -217,10 +215,10 @@ pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
             warnings.push(warning(key, origin, message));
         }
     };
-    let not_quantized = "has no effect: no block that it counts for is quantized (`quantize`, or the strategy `quantized`)";
-    let raw = "has no effect: the blocks that it counts for are stored raw (`compress`, or the strategy `compressed`)";
+    let not_quantized = "has no effect: it applies only to quantized blocks (`quantize`, or the strategy `quantized`)";
+    let raw = "has no effect: the blocks it applies to are stored raw (see `compress`, or the strategy `compressed`)";
     let none_ahead =
-        "has no effect: the node reads nothing ahead (cache.prefetch, cache.prefetch_blocks)";
+        "has no effect: read-ahead is off on this node (cache.prefetch, cache.prefetch_blocks)";
     for section in sections(settings) {
         if !section.any_service(ServiceStorage::heeds_error) {
             unheeded(&format!("{}.{BITS}", section.path), not_quantized);

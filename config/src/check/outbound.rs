@@ -14,7 +14,7 @@ pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
         if target.url.is_none() {
             let key = format!("{TARGETS_PATH}.{name}");
             let reason = "has no `url`".to_owned();
-            let hint = "say where it is, such as `url: http://10.0.0.7:8000`";
+            let hint = "add its address, such as `url: http://10.0.0.7:8000`";
             problems.push(problem(loaded, &key, "config.missing", reason, hint));
         }
     }
@@ -34,13 +34,13 @@ pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
         return;
     }
     if model.name.is_none() {
-        let reason = "needs model.name: the servers are asked for the model of that name";
-        let hint = "the name that their /v1/models lists";
+        let reason = "needs model.name, the model to request from these servers";
+        let hint = "set model.name to a name that their /v1/models lists";
         refuse("model.servers", reason.to_owned(), hint);
     }
     if matches!(model.source, ModelSource::Folder(_)) {
-        let reason = "answers for the model, and model.folder does too";
-        let hint = "leave one of the two out";
+        let reason = "conflicts with model.folder: both provide the model";
+        let hint = "remove one of the two";
         refuse("model.servers", reason.to_owned(), hint);
     }
 }
@@ -54,9 +54,9 @@ fn webhooks(loaded: &Loaded, problems: &mut Vec<Problem>) {
             None => unknown(loaded, name),
             Some(target) if target.secret_file.is_none() => (
                 format!(
-                    "names `{name}`, which has no secret_file: anybody could send it such messages"
+                    "names `{name}`, which has no secret_file, so its webhooks could be forged"
                 ),
-                "make one with: printf 'whsec_%s\\n' \"$(openssl rand -base64 32)\"".to_owned(),
+                "create one with: printf 'whsec_%s\\n' \"$(openssl rand -base64 32)\"".to_owned(),
             ),
             Some(_) => continue,
         };
@@ -70,7 +70,10 @@ fn unknown(loaded: &Loaded, name: &str) -> (String, String) {
     let targets = &loaded.settings.outbound.targets;
     let hint = match closest(name, targets.keys().map(String::as_str)) {
         Some(known) => format!("did you mean `{known}`?"),
-        None => format!("name it under `{TARGETS_PATH}`, with its url"),
+        None => format!("add it under `{TARGETS_PATH}`, with its url"),
     };
-    (format!("names `{name}`, which is no target"), hint)
+    (
+        format!("names `{name}`, which is not a configured target"),
+        hint,
+    )
 }

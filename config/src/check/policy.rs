@@ -33,10 +33,10 @@ pub(super) fn check_services(loaded: &Loaded, problems: &mut Vec<Problem>) {
         if settings.strategy == Some(Strategy::Paged) {
             let key = format!("{SERVICES_SECTION}.{service}.strategy");
             let reason = format!(
-                "`paged` asks for small pages, and all of this node have {} bytes",
+                "`paged` needs small pages, but this node's pages are {} bytes",
                 cache.page_bytes
             );
-            let hint = "leave it out, or start the node with a cache.page_bytes of 16KiB or less";
+            let hint = "remove it, or start the node with a cache.page_bytes of 16KiB or less";
             problems.push(problem(loaded, &key, "config.contradiction", reason, hint));
         }
     }
@@ -55,7 +55,7 @@ fn unknown(loaded: &Loaded, name: &str, policies: &[&'static str]) -> Problem {
         key: key.to_owned(),
         origin: loaded.origins.get(key).cloned().unwrap_or(Origin::Default),
         given: Some(name.to_owned()),
-        reason: "is not a policy of this program".to_owned(),
+        reason: "is not a known eviction policy".to_owned(),
         hint: Some(hint),
     }
 }
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(
             told,
             [
-                "error[config.unknown_policy]: cache.policy: is not a policy of this program\n  --> flag --set\n  given: s3fifo\n  hint: did you mean `s3-fifo`? Possible: `lru`, `lfuda`, `s3-fifo`, `adaptive`"
+                "error[config.unknown_policy]: cache.policy: is not a known eviction policy\n  --> flag --set\n  given: s3fifo\n  hint: did you mean `s3-fifo`? Possible: `lru`, `lfuda`, `s3-fifo`, `adaptive`"
             ]
         );
         let told = found(&[("cache.policy", "oracle")]).expect_err("unknown");
@@ -122,7 +122,7 @@ mod tests {
             assert_eq!(found.is_ok(), is_accepted, "{flags:?}: {found:?}");
             for told in found.err().unwrap_or_default() {
                 assert!(told.contains("services.bul.strategy"), "{told}");
-                assert!(told.contains("hint: leave it out"), "{told}");
+                assert!(told.contains("hint: remove it"), "{told}");
             }
         };
         for strategy in super::Strategy::ALL.map(super::Strategy::name) {

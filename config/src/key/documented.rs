@@ -6,15 +6,15 @@ use super::{Key, Meaning, PRESETS, alias, always, not_yet, ours};
 use crate::value::{Kind, Value};
 
 const NO_ADAPTING: &str =
-    "every block gets the smallest rung of the ladder that its service accepts, whatever the load";
+    "every block uses the most compact codec that its service accepts, regardless of load";
 const NO_PERSISTENCE: &str = "the cache lives in memory and starts cold after a restart";
-const NO_DEVICES: &str = "blocks live in host memory; no accelerator memory is used";
-const NO_CLUSTER: &str = "cluster.certs makes the node a member of a cluster; this word cannot";
-const NO_BACKEND: &str = "nodes speak QUIC and TCP with each other";
-const NO_PROFILING: &str = "figures are measured all the time and served on /metrics";
+const NO_DEVICES: &str = "blocks are stored in host memory; no accelerator memory is used";
+const NO_CLUSTER: &str = "clustering is enabled by cluster.certs, not by this setting";
+const NO_BACKEND: &str = "nodes communicate over QUIC and TCP";
+const NO_PROFILING: &str = "metrics are always collected and served on /metrics";
 const NO_WARMUP: &str = "the cache starts cold";
 const NO_BATCHES: &str =
-    "requests are run one by one; process.generations_concurrent_max sets how many at a time";
+    "requests are not batched; process.generations_concurrent_max sets how many run at once";
 
 /// `max_tokens` and its old name: below 128 nothing useful fits.
 const TOKENS: Kind = Kind::Count {
@@ -46,7 +46,7 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         path: "kv_cache.preset",
         kind: Kind::Choice(&PRESETS),
-        doc: "The same as `preset` at the root of the file.",
+        doc: "Alias of the top-level `preset`.",
         meaning: Meaning::Preset,
         secret: false,
     },
@@ -54,41 +54,41 @@ pub(super) const KEYS: &[Key] = &[
         "kv_cache.enabled",
         Kind::Flag,
         "cache.enabled",
-        "The same as cache.enabled.",
+        "Alias of cache.enabled.",
     ),
     shape(
         "kv_cache.num_heads",
-        "Heads of keys and values, for `config plan`; a loaded model has its own.",
+        "Number of K/V heads, for `config plan`; a loaded model uses its own.",
     ),
     shape(
         "kv_cache.head_dim",
-        "Numbers in one head, for `config plan`; a loaded model has its own.",
+        "Size of one head, for `config plan`; a loaded model uses its own.",
     ),
     alias(
         "kv_cache.max_tokens",
         TOKENS,
         "cache.tokens_max",
-        "The budget in tokens: cache.tokens_max.",
+        "Budget in tokens; sets cache.tokens_max.",
     ),
     alias(
         "kv_cache.block_size",
         ours::BLOCK_TOKENS,
         "cache.block_tokens",
-        "Tokens in one block: cache.block_tokens.",
+        "Tokens per block; sets cache.block_tokens.",
     ),
     alias(
         "kv_cache.cache_strategy",
         Kind::Choice(ours::STRATEGIES),
         "cache.strategy",
-        "Who goes first when room is needed, and how blocks are stored: cache.strategy.",
+        "Eviction policy and block encoding; sets cache.strategy.",
     ),
     Key {
         path: "kv_cache.cache_mode",
         kind: Kind::Choice(&["inference", "training", "bulk", "streaming", "interactive"]),
-        doc: "Documented; only `inference` exists, and any other value is answered with a warning.",
+        doc: "Only `inference` is supported; any other value causes a warning.",
         meaning: Meaning::Always {
             only: Some("inference"),
-            because: "the cache serves inference; nothing else depends on the mode yet",
+            because: "the cache only serves inference, and the mode has no other effect",
         },
         secret: false,
     },
@@ -96,21 +96,21 @@ pub(super) const KEYS: &[Key] = &[
         "kv_cache.use_compression",
         Kind::Flag,
         "cache.compress",
-        "Blocks stored smaller without loss: cache.compress.",
+        "Compress blocks losslessly; sets cache.compress.",
     ),
     alias(
         "kv_cache.compression_ratio",
         ours::COMPRESSION_RATIO,
         "cache.compression_ratio",
-        "Stored bytes over original bytes: cache.compression_ratio.",
+        "Ratio of stored to original bytes; sets cache.compression_ratio.",
     ),
     Key {
         path: "kv_cache.compression_method",
         kind: Kind::Choice(&["svd", "lowrank", "sparse"]),
-        doc: "Documented; none of the three can restore a block, so the ladder of codecs is used whatever stands here.",
+        doc: "Ignored: none of the three methods can restore a block, so the built-in codecs are always used.",
         meaning: Meaning::Always {
             only: None,
-            because: "the ladder of codecs restores what it stores; the documented methods cannot",
+            because: "the built-in codecs are always used, because these methods cannot restore a block",
         },
         secret: false,
     },
@@ -118,13 +118,13 @@ pub(super) const KEYS: &[Key] = &[
         "kv_cache.use_quantization",
         Kind::Flag,
         "cache.quantize",
-        "Blocks that lose what their service accepts: cache.quantize.",
+        "Quantize blocks within each service's error_max; sets cache.quantize.",
     ),
     alias(
         "kv_cache.quantization_bits",
         ours::QUANTIZATION_BITS,
         "cache.quantization_bits",
-        "Bits of a number, 8 or 4: cache.quantization_bits.",
+        "Bits per number, 8 or 4; sets cache.quantization_bits.",
     ),
     Key {
         path: "kv_cache.max_memory_mb",
@@ -132,7 +132,7 @@ pub(super) const KEYS: &[Key] = &[
             min: 100,
             max: 1 << 30,
         },
-        doc: "The budget in mebibytes: cache.bytes_max.",
+        doc: "Budget in MiB; sets cache.bytes_max.",
         meaning: Meaning::Alias {
             of: "cache.bytes_max",
             convert: |value| match value {
@@ -145,13 +145,13 @@ pub(super) const KEYS: &[Key] = &[
     always(
         "kv_cache.enable_gc",
         "true",
-        "room is always made by eviction, so that the budget is never exceeded",
+        "eviction is always on, so that the budget is never exceeded",
     ),
     alias(
         "kv_cache.gc_threshold",
         Kind::Ratio { min: 0.1, max: 1.0 },
         "cache.watermark_high",
-        "The share of the budget at which eviction starts: cache.watermark_high.",
+        "Fraction of the budget at which eviction starts; sets cache.watermark_high.",
     ),
     not_yet("kv_cache.pin_memory", Kind::Flag, NO_DEVICES),
     not_yet("kv_cache.non_blocking", Kind::Flag, NO_DEVICES),
@@ -159,7 +159,7 @@ pub(super) const KEYS: &[Key] = &[
         "kv_cache.dtype",
         Kind::Choice(ours::DTYPES),
         "model.kv_dtype",
-        "How keys and values are stored: model.kv_dtype.",
+        "K/V data type; sets model.kv_dtype.",
     ),
     not_yet("kv_cache.adaptive_compression", Kind::Flag, NO_ADAPTING),
     not_yet("kv_cache.adaptive_quantization", Kind::Flag, NO_ADAPTING),
@@ -174,13 +174,13 @@ pub(super) const KEYS: &[Key] = &[
         "kv_cache.enable_prefetch",
         Kind::Flag,
         "cache.prefetch",
-        "Whether blocks are fetched before they are asked for: cache.prefetch.",
+        "Fetch blocks before they are requested; sets cache.prefetch.",
     ),
     alias(
         "kv_cache.prefetch_size",
         ours::PREFETCH_BLOCKS,
         "cache.prefetch_blocks",
-        "Blocks read ahead: cache.prefetch_blocks.",
+        "Blocks to read ahead; sets cache.prefetch_blocks.",
     ),
     not_yet("kv_cache.enable_profiling", Kind::Flag, NO_PROFILING),
     always("kv_cache.enable_distributed", "false", NO_CLUSTER),
@@ -192,17 +192,17 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         path: "kv_cache.multi_tenant",
         kind: Kind::Flag,
-        doc: "Documented; every service is a tenant with keys of its own, however many there are.",
+        doc: "Ignored: every service is always a tenant with its own key space.",
         meaning: Meaning::Always {
             only: None,
-            because: "every service has keys of its own",
+            because: "every service has its own key space",
         },
         secret: false,
     },
     always(
         "kv_cache.tenant_isolation",
         "true",
-        "services are always kept apart; give two of them one services.<name>.share_group to let them share",
+        "services are always isolated; to share blocks, give them the same services.<name>.share_group",
     ),
     always(
         "kv_cache.enable_async",
@@ -212,7 +212,7 @@ pub(super) const KEYS: &[Key] = &[
     not_yet(
         "kv_cache.async_threads",
         SMALL,
-        "the runtime takes one thread for each core; model.threads limits arithmetic",
+        "the runtime uses one thread per core; model.threads limits compute threads",
     ),
     not_yet("kv_cache.enable_warmup", Kind::Flag, NO_WARMUP),
     not_yet("kv_cache.warmup_samples", SMALL, NO_WARMUP),
@@ -221,7 +221,7 @@ pub(super) const KEYS: &[Key] = &[
         "kv_cache.cache_size",
         TOKENS,
         "cache.tokens_max",
-        "The first version's name of max_tokens.",
+        "Old name of max_tokens.",
     ),
     not_yet("kv_cache.device", Kind::Text, NO_DEVICES),
     not_yet("kv_cache.use_cuda", Kind::Flag, NO_DEVICES),

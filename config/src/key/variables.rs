@@ -19,22 +19,23 @@ pub(super) const ALIASES: &[(&str, &str)] = &[
 ];
 
 const NO_LABEL: &str =
-    "it is a label of the deployment; nothing depends on it (node.name names the node)";
-const OWN_KEY: &str = "sessions are signed by a key that the cluster draws for itself";
-const SIGNERS: &str = "signers have secrets of their own, in the file that auth.signer_file names";
-const ONE_HOUR: &str = "a token from /api/v1/auth/login is good for an hour";
-const KEY_DECIDES: &str = "the key of a signed token decides by which algorithm it is checked";
-const NO_DATABASE: &str = "no database is used; everything is in the node";
-const NO_REDIS: &str = "no Redis is used; everything is in the node";
+    "it only labels the deployment and has no effect (node.name sets the node's name)";
+const OWN_KEY: &str = "sessions are signed with a key that the cluster generates";
+const SIGNERS: &str = "each signer has its own secret, in auth.signer_file";
+const ONE_HOUR: &str = "a token from /api/v1/auth/login is valid for one hour";
+const KEY_DECIDES: &str = "a JWT is verified with the algorithm of its key";
+const NO_DATABASE: &str = "no database is used; the node holds all state";
+const NO_REDIS: &str = "Redis is not used; the node holds all state";
 const NO_NEIGHBOUR: &str =
-    "the node has these services itself; others are called where outbound.targets names them";
-const NO_REMOTE_MODEL: &str = "servers that answer for the model are named by model.servers, with tokens in files of their own";
-const NO_GRAFANA: &str = "no dashboard is served; /metrics is for any Prometheus";
-const NO_PROMETHEUS_PORT: &str = "metrics are served by the admin door, where admin.bind says";
-const NO_UPLOAD: &str = "there are no uploads; limits.body_bytes_max bounds every request";
-const NO_COOKIES: &str = "cookies mean nothing here: pages send their token themselves";
+    "these services are built in; configure external ones under outbound.targets";
+const NO_REMOTE_MODEL: &str =
+    "list remote model servers in model.servers, each with its own token file";
+const NO_GRAFANA: &str = "no dashboard is included; scrape /metrics with Prometheus";
+const NO_PROMETHEUS_PORT: &str = "metrics are served on the admin listener (admin.bind)";
+const NO_UPLOAD: &str = "there are no file uploads; limits.body_bytes_max limits request bodies";
+const NO_COOKIES: &str = "cookies are not used; web pages send their token in a header";
 const NO_MAIL: &str = "no mail is sent";
-const NO_BACKUP: &str = "no backups are made; the cache can be computed again";
+const NO_BACKUP: &str = "no backups are made; the cache can be recomputed";
 
 /// A documented secret of a feature that does not exist yet.
 const fn secret(path: &'static str, instead: &'static str) -> Key {
@@ -59,9 +60,9 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         path: "DEBUG",
         kind: Kind::Flag,
-        doc: "Documented; LOG_LEVEL=debug says more.",
+        doc: "From the original system; use LOG_LEVEL=debug instead.",
         meaning: Meaning::NotYet {
-            instead: "LOG_LEVEL=debug makes the log say more",
+            instead: "set LOG_LEVEL=debug for verbose logs",
         },
         secret: false,
     },
@@ -70,7 +71,7 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Choice(&[
             "trace", "debug", "info", "warning", "warn", "error", "critical",
         ]),
-        doc: "The documented name of log.level.",
+        doc: "Alias of log.level.",
         meaning: Meaning::Alias {
             of: "log.level",
             convert: |value| match value {
@@ -113,7 +114,7 @@ pub(super) const KEYS: &[Key] = &[
     not_yet(
         "REDIS_TTL",
         COUNT,
-        "process.response_ttl says how long answers are kept",
+        "process.response_ttl sets how long responses are cached",
     ),
     not_yet("INTEGRATION_SYSTEM_ENDPOINT", Kind::Text, NO_NEIGHBOUR),
     not_yet("CONTENT_REDUNDANCY_ENDPOINT", Kind::Text, NO_NEIGHBOUR),
@@ -129,7 +130,7 @@ pub(super) const KEYS: &[Key] = &[
         "RATE_LIMIT_ENABLED",
         Kind::Flag,
         "limits.rates",
-        "The documented name of limits.rates.",
+        "Alias of limits.rates.",
     ),
     alias(
         "RATE_LIMIT_REQUESTS",
@@ -138,7 +139,7 @@ pub(super) const KEYS: &[Key] = &[
             max: 1 << 31,
         },
         "limits.service_rate",
-        "The requests of limits.service_rate.",
+        "The request count of limits.service_rate.",
     ),
     Key {
         path: "RATE_LIMIT_WINDOW",
@@ -146,7 +147,7 @@ pub(super) const KEYS: &[Key] = &[
             min: 1,
             max: 86_400,
         },
-        doc: "The seconds of limits.service_rate.",
+        doc: "The window of limits.service_rate, in seconds.",
         meaning: Meaning::Alias {
             of: "limits.service_rate",
             convert: |value| match value {

@@ -187,7 +187,7 @@ fn targets_are_named_by_files_variables_and_flags_and_are_shown() {
 fn a_target_has_an_address_and_a_model_has_servers_that_are_targets() {
     refused(
         "outbound: {targets: {a: {retries: 1}}}",
-        "error[config.missing]: outbound.targets.a: has no `url`\n  --> kv.yaml:1:22\n  hint: say where it is, such as `url: http://10.0.0.7:8000`",
+        "error[config.missing]: outbound.targets.a: has no `url`\n  --> kv.yaml:1:22\n  hint: add its address, such as `url: http://10.0.0.7:8000`",
     );
     refused(
         "outbound: {targets: {a: {ulr: x}}}",
@@ -199,11 +199,11 @@ fn a_target_has_an_address_and_a_model_has_servers_that_are_targets() {
     );
     refused(
         "outbound: {targets: {vllm: {url: 'http://a'}}}\nmodel: {servers: vlm, name: m}",
-        "error[config.contradiction]: model.servers: names `vlm`, which is no target\n  --> kv.yaml:2:18\n  hint: did you mean `vllm`?",
+        "error[config.contradiction]: model.servers: names `vlm`, which is not a configured target\n  --> kv.yaml:2:18\n  hint: did you mean `vllm`?",
     );
     refused(
         "outbound: {targets: {vllm: {url: 'http://a'}}}\nmodel: {servers: vllm}",
-        "error[config.contradiction]: model.servers: needs model.name: the servers are asked for the model of that name\n  --> kv.yaml:2:18\n  hint: the name that their /v1/models lists",
+        "error[config.contradiction]: model.servers: needs model.name, the model to request from these servers\n  --> kv.yaml:2:18\n  hint: set model.name to a name that their /v1/models lists",
     );
 }
 
@@ -270,19 +270,19 @@ fn wrong_input_is_answered_with_its_place_and_advice() {
     );
     refused(
         "kv_cache: {cache_strategy: lruu}",
-        "error[config.wrong_type]: kv_cache.cache_strategy: is none of the possible words\n  --> kv.yaml:1:28\n  given: lruu\n  hint: did you mean `lru`? Possible: `lru`, `lfu`, `adaptive`, `paged`, `compressed`, `quantized`",
+        "error[config.wrong_type]: kv_cache.cache_strategy: is not one of the allowed values\n  --> kv.yaml:1:28\n  given: lruu\n  hint: did you mean `lru`? Possible: `lru`, `lfu`, `adaptive`, `paged`, `compressed`, `quantized`",
     );
     refused(
         "limits: {request_timeout: 30}",
-        "error[config.wrong_type]: limits.request_timeout: is not a span of time\n  --> kv.yaml:1:27\n  given: 30\n  hint: a number with its unit, such as `500ms`, `30s` or `1h`",
+        "error[config.wrong_type]: limits.request_timeout: is not a duration\n  --> kv.yaml:1:27\n  given: 30\n  hint: use a number with a unit, such as `500ms`, `30s` or `1h`",
     );
     refused(
         "http: {bind: 0.0.0.0:7800}",
-        "error[config.exposed_without_token]: http.bind: 0.0.0.0:7800 can be reached from other machines, and without auth.token_file anybody may come in\n  --> kv.yaml:1:14\n  hint: set auth.token_file (lines of `service token`), or bind 127.0.0.1",
+        "error[config.exposed_without_token]: http.bind: 0.0.0.0:7800 is reachable from other machines, and without auth.token_file there is no authentication\n  --> kv.yaml:1:14\n  hint: set auth.token_file (lines of `service token`), or bind 127.0.0.1",
     );
     refused(
         "admin: {bind: 127.0.0.1:7800}",
-        "error[config.contradiction]: admin.bind: 127.0.0.1:7800 is the address of http.bind too\n  --> kv.yaml:1:15\n  hint: give each door a port of its own",
+        "error[config.contradiction]: admin.bind: 127.0.0.1:7800 is also used by http.bind\n  --> kv.yaml:1:15\n  hint: give each listener its own port",
     );
     refused(
         "cache: {watermark_high: 0.5, watermark_low: 0.6}",
@@ -290,7 +290,7 @@ fn wrong_input_is_answered_with_its_place_and_advice() {
     );
     refused(
         "cache: {bytes_max: 200MiB}\nkv_cache: {max_memory_mb: 300}",
-        "error[config.conflict]: kv_cache.max_memory_mb: says something else than cache.bytes_max (kv.yaml:1:20), and both mean cache.bytes_max\n  --> kv.yaml:2:27\n  given: 300\n  hint: keep one of the two",
+        "error[config.conflict]: kv_cache.max_memory_mb: conflicts with cache.bytes_max (kv.yaml:1:20); both set cache.bytes_max\n  --> kv.yaml:2:27\n  given: 300\n  hint: keep one of the two",
     );
     refused(
         "cache: [1, 2]",
@@ -302,7 +302,7 @@ fn wrong_input_is_answered_with_its_place_and_advice() {
     );
     refused(
         "services: {Bul: {}}",
-        "error[config.wrong_type]: services.Bul: is not a name\n  --> kv.yaml:1:12\n  given: Bul\n  hint: 1 to 63 of a-z, 0-9, `-`, `_` and `.`",
+        "error[config.wrong_type]: services.Bul: is not a name\n  --> kv.yaml:1:12\n  given: Bul\n  hint: use 1 to 63 characters from a-z, 0-9, `-`, `_` and `.`",
     );
     refused(
         "services: {bul: {group: x}}",
@@ -402,7 +402,7 @@ fn every_problem_is_told_at_once() {
     );
     assert_eq!(
         error.problems[2].to_string(),
-        "error[config.unknown_variable]: KV_CACHE_MAX_TOKNS: is not a variable of this program\n  --> environment variable KV_CACHE_MAX_TOKNS\n  hint: did you mean `KV_CACHE_MAX_TOKENS`?"
+        "error[config.unknown_variable]: KV_CACHE_MAX_TOKNS: is not a known variable\n  --> environment variable KV_CACHE_MAX_TOKNS\n  hint: did you mean `KV_CACHE_MAX_TOKENS`?"
     );
 }
 
@@ -450,7 +450,7 @@ fn what_does_nothing_yet_is_a_warning_that_says_what_happens() {
     let all = format!("{:?}", loaded);
     assert!(!all.contains("hunter2"), "a secret is kept nowhere: {all}");
     assert!(
-        loaded.warnings[0].to_string().starts_with("warning[config.not_yet]: kv_cache.adaptive_quantization: is documented but not built yet: every block gets"),
+        loaded.warnings[0].to_string().starts_with("warning[config.not_yet]: kv_cache.adaptive_quantization: is not implemented: every block uses"),
         "{}",
         loaded.warnings[0]
     );
@@ -492,7 +492,7 @@ fn files_that_cannot_be_read_say_why() {
         reasons[0].starts_with("cannot be read: No such file"),
         "{reasons:?}"
     );
-    assert_eq!(reasons[1], "is not UTF-8: byte 13 begins no character");
+    assert_eq!(reasons[1], "is not UTF-8: invalid sequence at byte 13");
     assert_eq!(reasons[2], "is longer than 1048576 bytes");
     assert!(
         error

@@ -71,7 +71,7 @@ pub(crate) fn hear(heard: &mut Heard) {
         match kept.iter().find(|other| other.name == *name) {
             None => kept.push(profile),
             Some(other) if index < own => {
-                let reason = format!("describes `{name}`, and so does {}", other.file);
+                let reason = format!("defines `{name}`, which {} also defines", other.file);
                 let problem = read::problem(&profile.file, None, "name", reason);
                 heard.problems.push(problem);
             }

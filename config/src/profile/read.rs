@@ -99,7 +99,7 @@ pub(super) fn read(file: &str, text: &str) -> Result<Profile, Box<Problem>> {
     let name = &written.name;
     let valid = Kind::Name.parse(&name.value).is_ok();
     if !valid || [ADMIN_SERVICE, DEFAULT_SERVICE].contains(&name.value.as_str()) {
-        let reason = format!("`{}` cannot be the name of a service", name.value);
+        let reason = format!("`{}` is not a valid service name", name.value);
         return Err(refuse(name.referenced, "name", reason));
     }
     let prefixes = match written.prefixes {
@@ -107,8 +107,9 @@ pub(super) fn read(file: &str, text: &str) -> Result<Profile, Box<Problem>> {
         Some(prefixes) => {
             let wrong = prefixes.value.iter().find(|prefix| !is_prefix(prefix));
             if let Some(wrong) = wrong {
-                let reason =
-                    format!("`{wrong}` is no prefix: write `\"\"`, or a path without a last `/`");
+                let reason = format!(
+                    "`{wrong}` is not a valid prefix: use `\"\"`, or a path without a trailing `/`"
+                );
                 return Err(refuse(prefixes.referenced, "prefixes", reason));
             }
             prefixes.value
@@ -143,7 +144,7 @@ fn route(written: WrittenRoute, line: u64) -> Result<Route, (&'static str, Strin
     let (method, path) = written.route.split_once(' ').unwrap_or_default();
     let Some(method) = Method::from_name(method) else {
         let reason = format!(
-            "`{}` is no route, such as `POST /documents/generate`",
+            "`{}` is not a route such as `POST /documents/generate`",
             written.route
         );
         return Err(("route", reason));
@@ -151,11 +152,11 @@ fn route(written: WrittenRoute, line: u64) -> Result<Route, (&'static str, Strin
     let mut paths = vec![path.trim().to_owned()];
     paths.extend(written.also);
     if let Some(wrong) = paths.iter().find(|path| !is_path(path)) {
-        return Err(("route", format!("`{wrong}` is no path below a prefix")));
+        return Err(("route", format!("`{wrong}` is not a valid route path")));
     }
     let status = written.status.unwrap_or(200);
     if !(200..300).contains(&status) {
-        return Err(("status", format!("{status} is not the status of a success")));
+        return Err(("status", format!("{status} is not a success status (2xx)")));
     }
     let body = written.body.iter().flat_map(Fields::keys);
     let parameters = paths.iter().flat_map(|path| Route::parameters(path));
@@ -163,7 +164,7 @@ fn route(written: WrittenRoute, line: u64) -> Result<Route, (&'static str, Strin
     let mut twice =
         body.filter(|name| written.query.contains_key(*name) || in_paths.contains(&name.as_str()));
     if let Some(name) = twice.next() {
-        let reason = format!("`{name}` is in the body and in the path or the query");
+        let reason = format!("`{name}` is defined both in the body and in the path or query");
         return Err(("body", reason));
     }
     let keep = match written.keep {
@@ -227,7 +228,7 @@ fn wrong(file: &str, error: &serde_saphyr::Error) -> Problem {
                 Some(near) => format!("did you mean `{near}`?"),
                 None => format!("possible here: {}", expected.join(", ")),
             };
-            let reason = "is not a key of a profile here".to_owned();
+            let reason = "is not a valid profile key here".to_owned();
             Problem {
                 code: "config.unknown_key",
                 hint: Some(hint),
@@ -252,7 +253,7 @@ pub(super) fn problem(file: &str, at: Option<Location>, key: &str, reason: Strin
         given: None,
         reason,
         hint: Some(format!(
-            "docs/services.md tells what a profile has; settings of a service are those of `{SERVICES_SECTION}.<name>`"
+            "see docs/services.md for the profile format; `settings` takes the keys of `{SERVICES_SECTION}.<name>`"
         )),
     }
 }

@@ -93,9 +93,14 @@ fn a_wrong_word_is_told_with_its_place_and_what_was_meant() {
     };
     check("    action", "    acton", "9:", "did you mean `action`?");
     check("maxLength", "maxLenght", "8:", "did you mean `maxLength`?");
-    check("name: echo", "name: Echo Two", "1:", "cannot be the name");
-    check("POST /echo", "PAST /echo", "6:", "is no route");
-    check("/{id}", "/{id", "6:", "is no path");
+    check(
+        "name: echo",
+        "name: Echo Two",
+        "1:",
+        "is not a valid service name",
+    );
+    check("POST /echo", "PAST /echo", "6:", "is not a route");
+    check("/{id}", "/{id", "6:", "is not a valid route path");
     check(
         "body: {text",
         "body: {id",
@@ -141,5 +146,5 @@ fn two_profiles_of_one_name_are_refused_and_one_replaces_the_houses() {
     );
     write("b.yaml", &GOOD.replace("name: echo", "name: gamma_app"));
     let told = settled(folder.path().to_str(), &[]).expect_err("refused");
-    assert!(told.contains("so does"), "{told}");
+    assert!(told.contains("also defines"), "{told}");
 }

@@ -15,7 +15,8 @@ const LABEL_BYTES_MAX: usize = 63;
 /// More seeds than anybody types; one that answers is enough.
 pub(super) const ENDPOINTS_MAX: usize = 64;
 
-const HINT: &str = "a host and a port, such as `node-1:7802`, `10.0.0.7:7802` or `[fd00::7]:7802`";
+const HINT: &str =
+    "use a host and a port, such as `node-1:7802`, `10.0.0.7:7802` or `[fd00::7]:7802`";
 
 /// One host and port.
 pub(super) fn parse_one(text: &str) -> Result<Value, Refusal> {

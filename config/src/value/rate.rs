@@ -69,7 +69,7 @@ fn read(text: &str) -> Result<Rate, Refusal> {
     let not_a_rate = || {
         wrong_type(
             "is not a rate",
-            Some("requests and a span of time, such as `100/minute` or `1000/1h`"),
+            Some("use a request count and a duration, such as `100/minute` or `1000/1h`"),
         )
     };
     let (requests, window) = text.split_once('/').ok_or_else(not_a_rate)?;
@@ -83,7 +83,7 @@ fn read(text: &str) -> Result<Rate, Refusal> {
     };
     let window = window.map_err(|_| not_a_rate())?;
     if !(Duration::from_secs(1)..=WINDOW_MAX).contains(&window) {
-        let reason = "must count over a second at least and a day at most".to_owned();
+        let reason = "must have a window between one second and one day".to_owned();
         return Err(out_of_range(reason, None));
     }
     Ok(Rate {
@@ -113,7 +113,7 @@ mod tests {
         check("0/minute", Err("must be at least 1"));
         check(
             "1/week",
-            Err("must count over a second at least and a day at most"),
+            Err("must have a window between one second and one day"),
         );
     }
 }

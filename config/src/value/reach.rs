@@ -11,7 +11,8 @@ use crate::source::shown;
 /// More networks or names than one setting can mean.
 const ITEMS_MAX: usize = 256;
 
-const URL_HINT: &str = "such as `https://models.example.com` or `http://10.0.0.7:8000/v2`";
+const URL_HINT: &str =
+    "use a URL such as `https://models.example.com` or `http://10.0.0.7:8000/v2`";
 
 /// The beginning of every call to a server: a scheme, a host, maybe a port and a path.
 pub(super) fn parse_url(text: &str) -> Result<Value, Refusal> {
@@ -22,14 +23,14 @@ pub(super) fn parse_url(text: &str) -> Result<Value, Refusal> {
     }
     if !url.username().is_empty() || url.password().is_some() {
         return wrong(
-            "holds a name or a password",
-            "put the token into token_file",
+            "contains a user name or a password",
+            "put the token in token_file",
         );
     }
     if url.query().is_some() || url.fragment().is_some() {
         return wrong(
             "has a query or a fragment",
-            "only what all calls begin with",
+            "give only the base URL that all calls share",
         );
     }
     Ok(Value::Text(url.into()))
@@ -37,7 +38,7 @@ pub(super) fn parse_url(text: &str) -> Result<Value, Refusal> {
 
 /// Networks or single addresses, separated by commas.
 pub(super) fn parse_networks(text: &str) -> Result<Value, Refusal> {
-    let hint = "an address or a network, such as `127.0.0.1`, `10.0.0.0/8` or `fd00::/8`";
+    let hint = "use an address or a network, such as `127.0.0.1`, `10.0.0.0/8` or `fd00::/8`";
     list(text, |item| {
         let network = item.parse::<IpAddr>().map(IpNet::from);
         let network = network.or_else(|_| item.parse::<IpNet>());
@@ -63,7 +64,7 @@ pub(super) fn parse_names(text: &str) -> Result<Value, Refusal> {
 
 /// Origins of web pages, as browsers write them, separated by commas.
 pub(super) fn parse_origins(text: &str) -> Result<Value, Refusal> {
-    let hint = "an origin as browsers write it, such as `https://tools.example.com`";
+    let hint = "use an origin as browsers send it, such as `https://tools.example.com`";
     list(text, |item| {
         let url = Url::parse(item).ok();
         let origin = url.map(|url| url.origin().ascii_serialization());
@@ -80,7 +81,10 @@ fn list(text: &str, read: impl Fn(&str) -> Result<String, Refusal>) -> Result<Va
         return Ok(Value::List(Vec::new()));
     }
     if text.split(',').count() > ITEMS_MAX {
-        return Err(out_of_range(format!("lists more than {ITEMS_MAX}"), None));
+        return Err(out_of_range(
+            format!("lists more than {ITEMS_MAX} items"),
+            None,
+        ));
     }
     let items = text.split(',').map(|item| read(item.trim()));
     items.collect::<Result<_, _>>().map(Value::List)

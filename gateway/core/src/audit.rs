@@ -100,7 +100,7 @@ impl Audit {
         let writing = tokio::task::spawn_blocking(move || {
             while let Some(line) = waiting.blocking_recv() {
                 if let Err(error) = file.write(&line) {
-                    tracing::error!(%error, "a line of the audit log could not be written");
+                    tracing::error!(%error, "cannot write a line to the audit log");
                     metrics::counter!("ultrakv_audit_lost_total").increment(1);
                 }
             }

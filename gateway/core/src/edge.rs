@@ -212,7 +212,7 @@ pub fn panicked(cause: Box<dyn std::any::Any + Send + 'static>) -> Response {
     let said = cause.downcast_ref::<&str>().copied();
     let said = said.or_else(|| cause.downcast_ref::<String>().map(String::as_str));
     tracing::error!(
-        panic = said.unwrap_or("of another type"),
+        panic = said.unwrap_or("non-string payload"),
         "a handler panicked"
     );
     Problem::internal("panic").render(Shape::Problem, None)
@@ -220,7 +220,7 @@ pub fn panicked(cause: Box<dyn std::any::Any + Send + 'static>) -> Response {
 
 /// The answer to a path that no route has.
 pub(crate) fn no_such_route(path: &str, routes: &[String]) -> Problem {
-    let problem = Problem::not_found("route_unknown", "there is no such route on this door");
+    let problem = Problem::not_found("route_unknown", "there is no such route on this listener");
     let nearest = routes
         .iter()
         .map(|route| (strsim::jaro_winkler(route, path), route))
@@ -228,7 +228,7 @@ pub(crate) fn no_such_route(path: &str, routes: &[String]) -> Problem {
         .max_by(|(left, _), (right, _)| left.total_cmp(right));
     match nearest {
         Some((_, route)) => problem.hint(format!("did you mean {route}? /docs lists the routes")),
-        None => problem.hint("/docs lists the routes of this door"),
+        None => problem.hint("see /docs for the routes of this listener"),
     }
 }
 
@@ -237,9 +237,9 @@ pub(crate) async fn no_such_method() -> Problem {
     Problem::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "method_not_allowed",
-        "the route does not take this method",
+        "the route does not support this method",
     )
-    .hint("use a method of the header allow")
+    .hint("use a method listed in the allow header")
 }
 
 /// Gives a failure the shape of its path and its caller's language. Failures that did not come from us (axum's own refusals) become
@@ -265,7 +265,7 @@ fn shaped(
     if (status.is_client_error() || status.is_server_error()) && !is_ours {
         let told = status.canonical_reason().unwrap_or("the request failed");
         return Problem::new(status, "request_refused", told)
-            .hint("see /openapi.json for what this route takes")
+            .hint("see /openapi.json for what this route accepts")
             .render(shape, Some(id.as_str()));
     }
     response

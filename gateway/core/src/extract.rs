@@ -127,7 +127,7 @@ pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
         Problem::bad_request(
             "invalid_utf8",
             format!(
-                "the body is not valid UTF-8 from byte {} on",
+                "the body is not valid UTF-8 at byte {}",
                 error.valid_up_to()
             ),
         )
@@ -169,14 +169,14 @@ fn json_problem(error: &serde_json::Error, path: Option<String>) -> Problem {
 
 /// The problem of a body that does not say it is JSON.
 fn not_json() -> Problem {
-    let told = "this route reads a JSON body";
+    let told = "this route requires a JSON body";
     Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_json", told)
         .hint("send the header content-type: application/json")
 }
 
 /// The problem of a body that would have to be decoded first.
 fn encoded() -> Problem {
-    let told = "this door reads bodies as they are, without a content-encoding";
+    let told = "this listener does not support content-encoding";
     Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body_encoded", told)
         .hint("send the body uncompressed")
 }
@@ -184,7 +184,7 @@ fn encoded() -> Problem {
 /// The problem of a body that could not be read to its end.
 fn body_broken(error: &axum::Error) -> Problem {
     if signature::is_forged(error) {
-        let told = "the body is not the one that was signed";
+        let told = "the body does not match the signed digest";
         return Problem::new(StatusCode::UNAUTHORIZED, "body_forged", told)
             .hint("sign the SHA-256 of exactly the bytes that are sent");
     }

@@ -91,11 +91,11 @@ impl<T: Send + Sync + 'static> Followed<T> {
         match (self.make)() {
             Ok(made) => {
                 self.made.store(Arc::new(made));
-                tracing::info!(setting = self.key, "the files changed and were read again");
+                tracing::info!(setting = self.key, "reloaded the changed files");
                 Look::Changed
             }
             Err(error) => {
-                tracing::error!(setting = self.key, %error, "the files changed and cannot be used; what was read before stays");
+                tracing::error!(setting = self.key, %error, "the changed files are invalid; keeping the previous contents");
                 Look::Refused
             }
         }

@@ -119,7 +119,7 @@ impl Limits {
         Arc::clone(&self.requests).try_acquire_owned().map_err(|_| {
             let most = self.requests_max;
             Problem::busy(format!(
-                "the listener works on {most} requests, as many as it may"
+                "the listener is at its limit of {most} concurrent requests"
             ))
         })
     }
@@ -148,7 +148,7 @@ pub fn connections_max(door: Door, asked: u32) -> usize {
             door = door.name(),
             asked,
             possible,
-            "fewer connections than asked for: raise the limit of open files"
+            "connection limit reduced: raise the open file limit"
         );
     }
     asked.min(possible)
@@ -230,7 +230,7 @@ impl BodyGate {
         }
         let problem = body_too_large(self.bytes_max);
         if self.is_upload {
-            return Err(problem.hint("send less at once, or raise limits.upload_bytes_max"));
+            return Err(problem.hint("send a smaller body, or raise limits.upload_bytes_max"));
         }
         Err(problem)
     }
@@ -260,7 +260,7 @@ impl BodyRoom {
         }
         let permits = u32::try_from(missing).unwrap_or(u32::MAX);
         let Ok(more) = Arc::clone(&self.gate.memory).try_acquire_many_owned(permits) else {
-            return Err(Problem::busy("the memory for request bodies is used up"));
+            return Err(Problem::busy("the memory for request bodies is exhausted"));
         };
         match &mut self.permit {
             Some(permit) => permit.merge(more),
@@ -284,7 +284,7 @@ pub fn discard(body: Body) {
 pub(crate) fn body_too_large(bytes_max: u64) -> Problem {
     let detail = format!("the body is larger than {bytes_max} bytes");
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", detail)
-        .hint("send less at once, or raise limits.body_bytes_max")
+        .hint("send a smaller body, or raise limits.body_bytes_max")
         .header(header::CONNECTION, HeaderValue::from_static("close"))
 }
 
@@ -296,7 +296,7 @@ pub fn body_too_slow() -> Problem {
         "body_too_slow",
         "the body did not arrive in time",
     )
-    .hint("send the body faster, or allow more time, by the request's x-request-timeout or limits.request_timeout")
+    .hint("send the body faster, or raise x-request-timeout or limits.request_timeout")
     .header(header::CONNECTION, HeaderValue::from_static("close"))
 }
 
@@ -315,7 +315,7 @@ fn wanted_within(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
         .filter(|seconds| *seconds > 0.0)
         .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     within.map(Some).ok_or_else(|| {
-        let told = format!("{REQUEST_TIMEOUT} is not one number of seconds above 0");
+        let told = format!("{REQUEST_TIMEOUT} is not a single positive number of seconds");
         Problem::bad_request("timeout_invalid", told)
             .hint("send seconds without a unit, such as 2.5")
             .param(REQUEST_TIMEOUT.as_str())

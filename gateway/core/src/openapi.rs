@@ -26,42 +26,39 @@ use crate::problem::{OpenAiError, OpenAiErrorBody, PROBLEM_JSON, ProblemBody, Sh
 
 /// Failures that any route may answer with, and when.
 const FAILURES: [(&str, &str); 9] = [
-    (
-        "400",
-        "The request is wrong; `code` says how and `param` where.",
-    ),
-    ("403", "The caller may not do this here."),
+    ("400", "The request is invalid; see `code` and `param`."),
+    ("403", "The caller is not allowed to do this."),
     ("408", "The body did not arrive in time."),
-    ("413", "The body is larger than the door takes."),
+    ("413", "The body exceeds the listener's size limit."),
     (
         "421",
-        "The request names a host that is not this machine, and the door asks for no token.",
+        "The listener has no authentication, and the request's host is not a loopback name.",
     ),
     (
         "429",
-        "As much is in progress as may be; come back after `Retry-After`.",
+        "A rate or concurrency limit was reached; retry after `Retry-After`.",
     ),
     (
         "500",
-        "A fault of the server; the log has the cause under the request's id.",
+        "Internal error; the log has the cause under the request id.",
     ),
     (
         "503",
-        "A part of the node is down or stopping; come back after `Retry-After`.",
+        "Part of the node is down or stopping; retry after `Retry-After`.",
     ),
     (
         "504",
-        "The deadline passed before the answer was ready: the door's, or the seconds that the request gave in `x-request-timeout`.",
+        "The listener's timeout, or the one in `x-request-timeout`, expired before the response was ready.",
     ),
 ];
 
 /// What a route may answer with besides that has a name in its path.
-const NOT_THERE: [(&str, &str); 1] = [("404", "There is nothing of that name.")];
+const NOT_THERE: [(&str, &str); 1] = [("404", "The resource does not exist.")];
 
 /// What a route may answer with besides that reads a body.
 const NOT_READ: [(&str, &str); 1] = [(
     "415",
-    "The body is of a type, or in an encoding, that the route does not read.",
+    "The route does not support the body's content type or encoding.",
 )];
 
 /// Where a description has the header that says how long a caller waits.
@@ -75,21 +72,21 @@ const BYTES: [&str; 2] = ["application/octet-stream", "application/vnd.ultrakv.b
 #[openapi(
     info(
         title = "UltraKV",
-        description = "The cached process path, the OpenAI-compatible routes and the block API of one node. \
-            Errors are `application/problem+json` (RFC 9457) with a stable `code` and a `hint`; on the OpenAI routes \
-            they are that protocol's error object. Every answer carries `x-request-id`.",
+        description = "Cached text generation, the OpenAI-compatible routes and the block API of one node. Errors are \
+            `application/problem+json` (RFC 9457) with a stable `code` and a `hint`; the OpenAI routes return OpenAI's error \
+            object. Every response carries `x-request-id`.",
         license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT"),
     ),
     components(schemas(ProblemBody, OpenAiErrorBody, OpenAiError)),
     modifiers(&Schemes, &Headers),
     tags(
-        (name = "process", description = "Text in, text out, through the cache."),
-        (name = "openai", description = "The same path in OpenAI's protocol."),
-        (name = "cache", description = "Figures, health and clearing of the caller's cache."),
-        (name = "blocks", description = "K/V blocks by name, for inference engines. Bytes travel as octet streams, never in JSON."),
-        (name = "entries", description = "Small values by name, with a version and a time to live: linearizable for each name."),
-        (name = "webhooks", description = "Who is told when the tasks of a service end."),
-        (name = "auth", description = "Signing in, where a user file is configured."),
+        (name = "process", description = "Text generation through the cache."),
+        (name = "openai", description = "Text generation with the OpenAI protocol."),
+        (name = "cache", description = "Statistics, health and clearing of the caller's cache."),
+        (name = "blocks", description = "K/V blocks by name, for inference engines. Block data is sent as octet streams, never as JSON."),
+        (name = "entries", description = "Small named values with a version and a TTL, linearizable per name."),
+        (name = "webhooks", description = "Webhooks that are notified when a service's tasks end."),
+        (name = "auth", description = "Password login, if a user file is configured."),
         (name = "documentation", description = "This document. `/docs` shows it as a page."),
     ),
 )]
@@ -100,20 +97,20 @@ struct HttpDocument;
 #[openapi(
     info(
         title = "UltraKV admin",
-        description = "Health, metrics and the inside of one node, for operators. Health routes ask for no token; with a token \
-            file the others ask for a token with the scope `admin:read` or `admin:write`.",
+        description = "Health, metrics and internal state of one node, for operators. Health routes need no token. With a token file, the \
+            others need a token with the scope `admin:read` or `admin:write`.",
         license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT"),
     ),
     components(schemas(ProblemBody)),
     modifiers(&Schemes, &Headers),
     tags(
-        (name = "health", description = "For probes: short, and without a token."),
-        (name = "metrics", description = "Figures for Prometheus and for people."),
-        (name = "node", description = "What the node is and what it is doing."),
-        (name = "policy", description = "Which blocks give way next, and why."),
-        (name = "tokens", description = "Who may come in: tokens that every node of the cluster knows."),
-        (name = "quotas", description = "What each service may use of the cache, in the whole cluster."),
-        (name = "cluster", description = "Members and where the slots are; joining, draining, leaving, and the jobs that move slots."),
+        (name = "health", description = "Health probes; no token is needed."),
+        (name = "metrics", description = "Prometheus metrics and statistics."),
+        (name = "node", description = "The node's identity and current state."),
+        (name = "policy", description = "Which blocks are evicted next, and why."),
+        (name = "tokens", description = "Cluster-wide access tokens."),
+        (name = "quotas", description = "Cluster-wide cache quotas per service."),
+        (name = "cluster", description = "Members and slot layout; joining, draining, leaving, and the jobs that move slots."),
         (name = "documentation", description = "This document. `/docs` shows it as a page."),
     ),
 )]
@@ -128,7 +125,7 @@ impl Modify for Schemes {
         let bearer = HttpBuilder::new()
             .scheme(HttpAuthScheme::Bearer)
             .description(Some(
-                "A token of the cluster or of the token file; its scopes name the services it is for.",
+                "A cluster token or one from the token file; its scopes name the services it can access.",
             ))
             .build();
         components.add_security_scheme("bearer", SecurityScheme::Http(bearer));
@@ -136,18 +133,21 @@ impl Modify for Schemes {
             let value = ApiKeyValue::with_description(name.to_owned(), text.to_owned());
             SecurityScheme::ApiKey(ApiKey::Header(value))
         };
-        let api_key = in_header(API_KEY.as_str(), "The same token in a header of its own.");
+        let api_key = in_header(
+            API_KEY.as_str(),
+            "The same token, in the `x-api-key` header.",
+        );
         components.add_security_scheme("api_key", api_key);
         let signature = in_header(
             SIGNATURE.as_str(),
-            "In place of a token: a signature of the request by a shared secret, with its key, time, nonce and digest beside it. \
-                docs/security.md shows how it is made.",
+            "Alternative to a token: a signature of the request with a shared secret, sent with key, time, nonce and digest \
+                headers. See docs/security.md.",
         );
         components.add_security_scheme("signature", signature);
         let service = in_header(
             SERVICE.as_str(),
-            "On a loopback door without a token file this alone names the calling service; with a token it chooses among its services. \
-                `default` when absent.",
+            "The calling service. On a loopback listener without a token file, it alone identifies the caller; with a \
+                token, it selects one of the token's services. Default: `default`.",
         );
         components.add_security_scheme("loopback_service", service);
     }
@@ -166,7 +166,7 @@ impl Modify for Headers {
             .parameter_in(ParameterIn::Header)
             .required(Required::False)
             .description(Some(
-                "How many seconds the caller waits for the answer, such as 2.5. It shortens the door's own bound and never lengthens it.",
+                "Request timeout in seconds, such as 2.5. It can shorten the listener's timeout but not extend it.",
             ))
             .schema(Some(seconds))
             .build();
@@ -180,7 +180,7 @@ impl Modify for Headers {
 #[derive(Debug, Clone)]
 struct Document(Bytes);
 
-/// The description of this door.
+/// The OpenAPI document of this listener.
 #[utoipa::path(
     get,
     path = "/openapi.json",
@@ -191,7 +191,7 @@ async fn openapi_json(Extension(Document(json)): Extension<Document>) -> impl In
     ([(header::CONTENT_TYPE, "application/json")], json)
 }
 
-/// Leads to the page of this door, for whoever looks for it where FastAPI has its other one.
+/// Redirects to `/docs/`, for clients that expect FastAPI's second documentation page.
 #[utoipa::path(
     get,
     path = "/redoc",
@@ -280,11 +280,7 @@ fn complete(door: Door, document: &mut utoipa::openapi::OpenApi) {
             if !door.asks_proof(path) {
                 operation.security = Some(Vec::new());
             } else {
-                add_failures(
-                    operation,
-                    shape,
-                    [("401", "The door asks for a token that it knows.")],
-                );
+                add_failures(operation, shape, [("401", "A valid token is required.")]);
                 operation.security = Some(security(door));
             }
         }

@@ -47,30 +47,30 @@ struct Facts {
     is_spoken: bool,
 }
 
-/// The body of every error answer outside the `OpenAI` routes.
+/// The body of every error response outside the `OpenAI` routes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 #[schema(as = Problem)]
 pub struct ProblemBody {
-    /// Names the kind of problem: `urn:ultrakv:problem:` and the code.
+    /// The problem type: `urn:ultrakv:problem:` followed by the code.
     #[serde(rename = "type")]
     #[schema(example = "urn:ultrakv:problem:body_too_large")]
     pub kind: String,
-    /// The status code in words.
+    /// The reason phrase of the status code.
     #[schema(example = "Payload Too Large")]
     pub title: &'static str,
-    /// The status code again, for readers that see only the body.
+    /// The HTTP status code, for clients that see only the body.
     #[schema(example = 413)]
     pub status: u16,
-    /// What went wrong with this very request.
+    /// What went wrong with this request.
     #[schema(example = "the body is larger than 1048576 bytes")]
     pub detail: String,
-    /// A stable name for the kind of problem; programs branch on this.
+    /// A stable error code for programs to match on.
     #[schema(example = "body_too_large")]
     pub code: &'static str,
     /// What the caller can do about it.
-    #[schema(example = "send less, or raise limits.body_bytes_max")]
+    #[schema(example = "send a smaller body, or raise limits.body_bytes_max")]
     pub hint: String,
-    /// The field of the request that is wrong, when it is one field.
+    /// The invalid request field, if there is a single one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub param: Option<String>,
     /// The code the original system documented for this kind: E (engine), S (system) or A (API).
@@ -89,18 +89,18 @@ pub struct OpenAiErrorBody {
     pub error: OpenAiError,
 }
 
-/// The inside of [`OpenAiErrorBody`].
+/// The `error` member of [`OpenAiErrorBody`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct OpenAiError {
     /// What went wrong and what can be done about it.
     pub message: String,
-    /// The kind of error in `OpenAI`'s words.
+    /// The `OpenAI` error type.
     #[serde(rename = "type")]
     #[schema(example = "invalid_request_error")]
     pub kind: &'static str,
-    /// The parameter that is wrong, when it is one.
+    /// The invalid parameter, if there is a single one.
     pub param: Option<String>,
-    /// Our stable code.
+    /// The stable error code.
     pub code: &'static str,
 }
 
@@ -162,7 +162,7 @@ impl Problem {
     #[must_use]
     pub fn busy(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, "busy", detail)
-            .hint("retry after the time in Retry-After, with fewer requests at once")
+            .hint("retry after the time in Retry-After, with fewer concurrent requests")
             .retry_after(1)
     }
 
@@ -172,16 +172,16 @@ impl Problem {
         Self::new(
             StatusCode::GATEWAY_TIMEOUT,
             "deadline",
-            "the deadline passed before the answer was ready",
+            "the deadline passed before the response was ready",
         )
-        .hint("ask for less, or allow more time, by the request's x-request-timeout or limits.request_timeout")
+        .hint("request less work, or raise x-request-timeout or limits.request_timeout")
     }
 
     /// 503: a part of the node is down or stopping.
     #[must_use]
     pub fn unavailable(code: &'static str, detail: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, code, detail)
-            .hint("retry after the time in Retry-After; see /readyz?verbose on the admin door")
+            .hint("retry after the time in Retry-After; see /readyz?verbose on the admin listener")
             .retry_after(1)
     }
 
@@ -262,7 +262,7 @@ impl Problem {
         self.0.code
     }
 
-    /// What went wrong with this very request.
+    /// What went wrong with this request.
     #[must_use]
     pub fn detail(&self) -> &str {
         &self.0.detail
@@ -385,7 +385,7 @@ mod tests {
         let expected = serde_json::json!({
             "type": "urn:ultrakv:problem:busy", "title": "Too Many Requests", "status": 429,
             "detail": "16 requests are running", "code": "busy", "documented_code": "S004",
-            "hint": "retry after the time in Retry-After, with fewer requests at once",
+            "hint": "retry after the time in Retry-After, with fewer concurrent requests",
             "request_id": "r-1",
         });
         assert_eq!(body.expect("a problem is plain data"), expected);

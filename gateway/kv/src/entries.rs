@@ -34,10 +34,10 @@ pub(crate) fn router() -> OpenApiRouter<KvState> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Class {
-    /// Never evicted: a full quota refuses the write.
+    /// Never evicted; the write fails if the quota is full.
     #[default]
     Kept,
-    /// Evicted when room is needed.
+    /// Can be evicted to free memory.
     Cached,
 }
 
@@ -60,7 +60,7 @@ struct PutParams {
     ttl_ms: Option<u64>,
 }
 
-/// The answer to a write.
+/// The result of a write.
 #[derive(Debug, Serialize, ToSchema)]
 struct EntryPutAnswer {
     /// The version that was written; also the entity tag.
@@ -68,32 +68,32 @@ struct EntryPutAnswer {
     version: u64,
 }
 
-/// The answer to a deletion.
+/// The result of a deletion.
 #[derive(Debug, Serialize, ToSchema)]
 struct EntryDeleteAnswer {
-    /// Whether there was such an entry.
+    /// Whether the entry existed.
     deleted: bool,
 }
 
-/// An entry's value.
+/// Reads an entry.
 #[utoipa::path(
     get,
     path = "/v1/kv/entries/{key}",
     tag = "entries",
     params(
         ("key" = String, Path, description = "The entry's name: 1 to 512 bytes of UTF-8, percent-encoded."),
-        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service."),
+        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
     ),
     responses(
         (status = 200, description = "The value.", content_type = "application/octet-stream", body = Vec<u8>,
             headers(
                 ("etag" = String, description = "The version, in quotes."),
                 ("x-ultrakv-class" = String, description = "`kept` or `cached`."),
-                ("x-ultrakv-ttl-ms" = u64, description = "Milliseconds that are left; absent when there is no limit."),
+                ("x-ultrakv-ttl-ms" = u64, description = "Remaining TTL in milliseconds; absent if there is none."),
             )),
         (status = 404, description = "There is no such entry.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "The service's cache was cleared at the same moment.", content_type = "application/problem+json",
+        (status = 409, description = "The service's cache was cleared during the request.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]
@@ -113,7 +113,7 @@ async fn get_entry(
         class,
         ttl_ms,
     } = found.ok_or_else(|| {
-        Problem::not_found("entry_missing", "there is no entry of that name").hint(
+        Problem::not_found("entry_missing", "there is no entry with that name").hint(
             "it was never written, was deleted, has expired or, if it is `cached`, was evicted",
         )
     })?;
@@ -137,29 +137,29 @@ async fn get_entry(
 
 /// Writes an entry.
 ///
-/// `if-none-match: *` writes only where nothing is, `if-match: *` only where something is, `if-match: "VERSION"` only over that
-/// version. An answer `outcome_unknown` means that the write may have been carried out: read before writing again.
+/// `if-none-match: *` writes only if the entry does not exist, `if-match: *` only if it does, and `if-match: "VERSION"` only if it
+/// has that version. The error `outcome_unknown` means that the write may have been applied: read before writing again.
 #[utoipa::path(
     put,
     path = "/v1/kv/entries/{key}",
     tag = "entries",
     params(
         ("key" = String, Path, description = "The entry's name: 1 to 512 bytes of UTF-8, percent-encoded."),
-        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service."),
+        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
         ("if-match" = Option<String>, Header, description = "`*`, or the version in quotes."),
         ("if-none-match" = Option<String>, Header, description = "`*`."),
-        ("class" = inline(Option<Class>), Query, description = "`kept` (as when absent) is never evicted, `cached` may be."),
-        ("ttl_ms" = Option<u64>, Query, description = "The entry is gone after this time; never when absent."),
+        ("class" = inline(Option<Class>), Query, description = "`kept` (default) is never evicted; `cached` can be."),
+        ("ttl_ms" = Option<u64>, Query, description = "TTL of the entry. Default: none."),
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The value; it may be empty."),
     responses(
         (status = 200, description = "Written.", body = EntryPutAnswer,
             headers(("etag" = String, description = "The version, in quotes."))),
-        (status = 409, description = "The service's cache was cleared at the same moment.", content_type = "application/problem+json",
+        (status = 409, description = "The service's cache was cleared during the request.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 412, description = "The condition does not hold; nothing changed. `etag` is the version that is stored.",
+        (status = 412, description = "The precondition failed; nothing changed. `etag` is the stored version.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 507, description = "The quota of entries is full of kept ones.",
+        (status = 507, description = "The entry quota is filled by `kept` entries.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]
@@ -194,14 +194,14 @@ async fn put_entry(
     tag = "entries",
     params(
         ("key" = String, Path, description = "The entry's name: 1 to 512 bytes of UTF-8, percent-encoded."),
-        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service."),
+        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
         ("if-match" = Option<String>, Header, description = "`*`, or the version in quotes."),
     ),
     responses(
-        (status = 200, description = "It is gone, whether or not it was there.", body = EntryDeleteAnswer),
-        (status = 409, description = "The service's cache was cleared at the same moment.", content_type = "application/problem+json",
+        (status = 200, description = "Deleted, or it did not exist.", body = EntryDeleteAnswer),
+        (status = 409, description = "The service's cache was cleared during the request.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 412, description = "The condition does not hold; nothing changed. `etag` is the version that is stored.",
+        (status = 412, description = "The precondition failed; nothing changed. `etag` is the stored version.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]
@@ -258,7 +258,7 @@ fn version(tag: &[u8]) -> Option<u64> {
 fn condition_invalid(name: &HeaderName) -> Problem {
     Problem::bad_request(
         "condition_invalid",
-        "the condition is none that an entry can have",
+        "the precondition is not supported for entries",
     )
     .hint("send `if-match: \"VERSION\"`, `if-match: *` or `if-none-match: *`, and only one of them")
     .param(name.as_str())

@@ -72,7 +72,7 @@ pub fn check(name: &[u8], param: &str) -> Result<(), Problem> {
         return Ok(());
     }
     let told = format!(
-        "a name has 1 to {NAME_BYTES_MAX} bytes, this one has {}",
+        "a name must be 1 to {NAME_BYTES_MAX} bytes, this one has {}",
         name.len()
     );
     Err(Problem::bad_request("name_invalid", told)
@@ -93,7 +93,8 @@ impl FromRequestParts<KvState> for Scope {
             None => None,
             Some(Ok(salt)) if salt.len() <= SALT_BYTES_MAX => Some(salt),
             Some(_) => {
-                let told = format!("a salt is visible ASCII of at most {SALT_BYTES_MAX} bytes");
+                let told =
+                    format!("a salt must be visible ASCII of at most {SALT_BYTES_MAX} bytes");
                 return Err(Problem::bad_request("salt_invalid", told)
                     .hint("use a digest of the salt")
                     .param(SALT));

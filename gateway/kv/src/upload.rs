@@ -78,7 +78,9 @@ impl Pools {
     ) -> Result<(), Problem> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let Ok(more) = Arc::clone(&self.heap_bytes).try_acquire_many_owned(bytes) else {
-            return Err(Problem::busy("the memory for blocks in transit is used up"));
+            return Err(Problem::busy(
+                "the memory for blocks in transit is exhausted",
+            ));
         };
         match held {
             Some(held) => held.merge(more),
@@ -222,9 +224,11 @@ impl<'a> Upload<'a> {
         if self.checksum.as_ref().map(Checksum::finish) == Some(expected) {
             return Ok(());
         }
-        let detail = "the bytes that arrived do not have the sent checksum";
+        let detail = "the received bytes do not match the checksum";
         Err(Problem::bad_request("checksum_mismatch", detail)
-            .hint("send the block again; if it persists, compare the client's XXH3-64 with ours")
+            .hint(
+                "send the block again; if this persists, check the client's XXH3-64 implementation",
+            )
             .documented_as("E004"))
     }
 

@@ -347,7 +347,7 @@ async fn a_webhook_ends_with_the_token_that_it_was_registered_with() {
         }
     };
     let failed = tokio::time::timeout(WITHIN, failed).await.expect("failed");
-    assert!(failed.contains("the token is not known here"), "{failed}");
+    assert!(failed.contains("the token is unknown"), "{failed}");
     while let Ok(message) = heard.try_recv() {
         assert!(!message.path.ends_with("/guest"), "{}", message.path);
     }

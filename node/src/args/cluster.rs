@@ -239,9 +239,9 @@ fn throttle(text: &str) -> Result<Throttle, String> {
         return Ok(Throttle::OfNodes);
     }
     match text.parse::<bytesize::ByteSize>().map(|size| size.as_u64()) {
-        Ok(0) => Err("0 would stop it: cancel it instead".to_owned()),
+        Ok(0) => Err("a throttle of 0 would stall the job: cancel it instead".to_owned()),
         Ok(bytes) => Ok(Throttle::Bytes(bytes)),
-        Err(_) => Err("a number of bytes a second, such as 20MiB, or `none`".to_owned()),
+        Err(_) => Err("expected bytes per second, such as 20MiB, or `none`".to_owned()),
     }
 }
 

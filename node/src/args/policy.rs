@@ -63,7 +63,7 @@ pub(crate) struct Tokens(pub(crate) Option<u64>);
 fn size(text: &str) -> Result<u64, String> {
     let size = text.parse::<bytesize::ByteSize>();
     size.map(|size| size.as_u64())
-        .map_err(|_| "a number of bytes, such as 2GiB".to_owned())
+        .map_err(|_| "expected a number of bytes, such as 2GiB".to_owned())
 }
 
 fn tokens(text: &str) -> Result<Tokens, String> {
@@ -71,7 +71,7 @@ fn tokens(text: &str) -> Result<Tokens, String> {
         return Ok(Tokens(None));
     }
     let tokens = text.parse().map(|tokens| Tokens(Some(tokens)));
-    tokens.map_err(|_| "a number of tokens, or `none`".to_owned())
+    tokens.map_err(|_| "expected a number of tokens, or `none`".to_owned())
 }
 
 /// `ultrakv strategy`.

@@ -40,9 +40,9 @@ fn init(arguments: &CertsInitArguments, now: UnixMs) -> Result<Made, Failure> {
     let cluster = ClusterName::parse(&arguments.cluster).ok_or_else(|| {
         Failure::new(
             Status::Usage,
-            format!("{:?} is no name of a cluster", arguments.cluster),
+            format!("{:?} is not a valid cluster name", arguments.cluster),
         )
-        .hint("1 to 63 of a-z, 0-9 and -, beginning with a letter")
+        .hint("use 1 to 63 characters from a-z, 0-9 and -, beginning with a letter")
     })?;
     let authority = make_authority(&arguments.out, cluster, arguments.force, now)?;
     Ok(Made {
@@ -56,8 +56,8 @@ fn init(arguments: &CertsInitArguments, now: UnixMs) -> Result<Made, Failure> {
 fn node(arguments: &CertsNodeArguments, now: UnixMs) -> Result<Made, Failure> {
     let id = match &arguments.id {
         Some(text) => NodeId::parse(text).ok_or_else(|| {
-            Failure::new(Status::Usage, format!("{text:?} is no id of a node"))
-                .hint("an id is 32 hexadecimal digits in lower case; leave --id out to draw one")
+            Failure::new(Status::Usage, format!("{text:?} is not a valid node id"))
+                .hint("use 32 lower-case hexadecimal digits, or omit --id to generate an id")
         })?,
         None => draw_id()?,
     };
@@ -95,7 +95,8 @@ pub(super) struct NodeWish<'a> {
 
 /// An id that nobody else has.
 pub(super) fn draw_id() -> Result<NodeId, Failure> {
-    NodeId::draw(&Entropy::machine()).map_err(|error| Failure::caused("cannot draw an id", &error))
+    NodeId::draw(&Entropy::machine())
+        .map_err(|error| Failure::caused("cannot generate an id", &error))
 }
 
 /// Makes a cluster's authority and writes it to a folder.
@@ -136,7 +137,7 @@ fn shown(path: &Path) -> String {
 }
 
 fn failure(error: &CertsError) -> Failure {
-    Failure::caused("making certificates", error)
+    Failure::caused("creating certificates", error)
         .code(error.code())
         .hint(error.hint())
 }

@@ -81,7 +81,7 @@ async fn status(reach: &AdminArguments) -> Result<(), Failure> {
     if status.pointer("/quorum/held") == Some(&Value::Bool(false)) {
         let message = "the cluster has no quorum: blocks are served, entries are not";
         return Err(Failure::new(Status::Unhealthy, message)
-            .hint("bring members back until more than half of the voters answer"));
+            .hint("restore members until more than half of the voters are reachable"));
     }
     Ok(())
 }
@@ -145,13 +145,13 @@ fn pick(jobs: &[JobReport], beginning: &str) -> Result<JobId, Failure> {
         (Some(job), None) => Ok(job.id),
         (first, _) => {
             let how = if first.is_some() {
-                "several jobs'"
+                "more than one job"
             } else {
-                "no job's"
+                "no job"
             };
-            let message = format!("{how} id begins with {beginning:?}");
+            let message = format!("{how} has an id that begins with {beginning:?}");
             Err(Failure::new(Status::Usage, message)
-                .hint("`ultrakv cluster jobs` lists the jobs that are remembered"))
+                .hint("`ultrakv cluster jobs` lists the recent jobs"))
         }
     }
 }

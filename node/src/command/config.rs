@@ -58,7 +58,7 @@ fn told(problems: &[Problem], warnings: &[Warning]) -> String {
         count => format!("{count} {noun}s"),
     };
     lines.push(match (problems.len(), warnings.len()) {
-        (0, 0) => "the settings are in order".to_owned(),
+        (0, 0) => "the settings are valid".to_owned(),
         (0, warned) => format!(
             "the settings are usable, with {}",
             plural(warned, "warning")

@@ -69,7 +69,7 @@ async fn tell<F: Findings>(
         found = tokio::time::timeout(limit, story) => found.map_err(|_| late(limit))??,
         // The story is dropped here, and with it the nodes.
         name = interrupts.next() => {
-            let message = format!("{name}: the demo was stopped, and its nodes with it");
+            let message = format!("{name}: stopped the demo and its nodes");
             return Err(Failure::new(Status::Failed, message));
         }
     };
@@ -87,7 +87,7 @@ fn late(limit: Duration) -> Failure {
         Status::Failed,
         format!("the demo took longer than {limit} and was stopped"),
     )
-    .hint("a release build computes many times faster: `cargo run --release -- demo`; so does a smaller model")
+    .hint("use a release build (`cargo run --release -- demo`) or a smaller model; both are much faster")
 }
 
 async fn demo(clock: &Clock, model: Option<&Path>) -> Result<(DemoCluster, Report), Failure> {
@@ -136,7 +136,7 @@ impl Screen {
             let plain = ProgressStyle::default_bar();
             let style = plain
                 .clone()
-                .template("{spinner} {elapsed} {pos:>3} answers  {msg}")
+                .template("{spinner} {elapsed} {pos:>3} responses  {msg}")
                 .unwrap_or(plain);
             let bar = ProgressBar::no_length().with_style(style);
             bar.enable_steady_tick(Duration::from_millis(100));

@@ -30,7 +30,7 @@ pub(super) async fn run(arguments: &HealthArguments) -> Result<(), Failure> {
     }
     Err(Failure::new(
         Status::Unhealthy,
-        format!("{base}{path} answered {}: {said}", answer.status),
+        format!("{base}{path} returned {}: {said}", answer.status),
     ))
 }
 

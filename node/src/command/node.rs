@@ -34,7 +34,7 @@ async fn join(arguments: &NodeJoinArguments) -> Result<(), Failure> {
     let joined: JoinReport = client.post("/v1/node/join", &body).await?.granted()?;
     let format = arguments.reach.output;
     let told = format!(
-        "{} is a member of {}, which has {} now",
+        "{} is a member of {}; member count: {}",
         joined.node_id, joined.cluster, joined.members
     );
     match joined.job.clone() {
@@ -93,12 +93,12 @@ fn pick(layout: &LayoutReport, asked: Option<&str>) -> Result<NodeId, Failure> {
     match (named.next(), named.next()) {
         (Some(node), None) => Ok(node.node_id),
         (Some(_), Some(_)) => {
-            let message = format!("several members are called {name}");
+            let message = format!("several members are named {name}");
             Err(Failure::new(Status::Usage, message)
-                .hint("name it by its id; `ultrakv cluster layout` lists them"))
+                .hint("use its id; `ultrakv cluster layout` lists the ids"))
         }
         (None, _) => {
-            let message = format!("no member is called {name}, and it is no id either");
+            let message = format!("no member is named {name}, and it is not a node id");
             Err(Failure::new(Status::Usage, message)
                 .hint("`ultrakv cluster layout` lists the members with their names and ids"))
         }

@@ -36,9 +36,11 @@ pub(super) async fn policy(arguments: &PolicyArguments) -> Result<(), Failure> {
         }
         let next = next(&told);
         if next.is_empty() {
-            return output::data("\nnothing can go: no leaves, or all are held");
+            return output::data(
+                "\nnothing can be evicted: there are no leaf blocks, or all are leased or pinned",
+            );
         }
-        output::data("\nwould go next")?;
+        output::data("\nnext to be evicted")?;
         output::print_records(NEXT, &next, NEXT.len())
     })
 }
@@ -150,7 +152,7 @@ fn standing(told: &Value) -> Vec<Vec<String>> {
         rows.push(row("score", score(told.get("score"))));
         rows.push(row("because", numbers(told.get("because"))));
     }
-    rows.push(row("can go", text(told.get("can_go"))));
+    rows.push(row("evictable", text(told.get("can_go"))));
     rows.push(row("reason", text(told.get("reason"))));
     let services: Vec<String> = list(told, "services")
         .map(|name| text(Some(name)))
@@ -245,7 +247,7 @@ mod tests {
             [
                 ["entry", "a"],
                 ["class", "kept"],
-                ["can go", "false"],
+                ["evictable", "false"],
                 ["reason", "it is kept"],
                 ["services", "default"],
                 ["bytes", "2.0 KiB"],

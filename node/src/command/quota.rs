@@ -52,7 +52,7 @@ fn path(service: &str) -> Result<String, Failure> {
         (Some(url), Some(())) => Ok(url.path().to_owned()),
         _ => Err(Failure::new(
             Status::Usage,
-            format!("{service}: is no name"),
+            format!("{service}: is not a valid service name"),
         )),
     }
 }

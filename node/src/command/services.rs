@@ -45,8 +45,8 @@ pub(super) fn run(arguments: &ServicesArguments) -> Result<(), Failure> {
         let Some((_, profile)) = found else {
             let known = profiles.iter().map(|(_, profile)| profile.name.as_str());
             let known = known.collect::<Vec<_>>().join(", ");
-            let message = format!("no service called {name} has a profile");
-            return Err(Failure::new(Status::Usage, message).hint(format!("there are: {known}")));
+            let message = format!("no service named {name} has a profile");
+            return Err(Failure::new(Status::Usage, message).hint(format!("available: {known}")));
         };
         return output::data(&profile.text);
     }

@@ -37,7 +37,7 @@ fn raise_open_files() {
         maximum,
     };
     if let Err(error) = setrlimit(Resource::Nofile, all) {
-        tracing::warn!(?current, %error, "the limit of open files stays as it is");
+        tracing::warn!(?current, %error, "cannot raise the open file limit");
     }
 }
 
@@ -70,7 +70,7 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
         reason = running.node.stopped() => return Err(given_up(reason)),
         error = running.cluster.failed() => {
             // At once: it can hand nothing over, and others take over when it is silent.
-            let failure = Failure::caused("taking part in the cluster", &error);
+            let failure = Failure::caused("running as a cluster member", &error);
             return Err(failure.code(error.code()).hint(error.hint()));
         }
     };
@@ -87,7 +87,7 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
 /// Why a node ends whose actors are gone.
 fn given_up(reason: StopReason) -> Failure {
     let why = match reason {
-        StopReason::Asked => "it was asked to from inside".to_owned(),
+        StopReason::Asked => "an internal stop was requested".to_owned(),
         StopReason::Failed(why) => why,
     };
     Failure::new(Status::Failed, format!("the node's actors stopped: {why}"))
@@ -104,7 +104,7 @@ fn announce(arguments: &StartArguments, running: &Running) -> Result<(), Failure
     tracing::info!(http = %gateway.http(), admin = %gateway.admin(), pid, %node_id, "ready");
     let failover = cluster.status().failover;
     if !failover.promised {
-        tracing::info!(why = failover.detail, "no failover is promised");
+        tracing::info!(why = failover.detail, "failover is not guaranteed");
     }
     let Some(path) = &arguments.announce else {
         return Ok(());

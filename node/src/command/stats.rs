@@ -76,7 +76,7 @@ pub(super) async fn run(arguments: &ClientArguments) -> Result<(), Failure> {
     )?;
     let answer = client.get("/api/v1/kv-cache/stats").await?;
     if !answer.status.is_success() {
-        let message = format!("{}: answered {}", arguments.url, answer.status);
+        let message = format!("{}: returned {}", arguments.url, answer.status);
         return Err(Failure::new(Status::Failed, message));
     }
     output::result(arguments.output, &answer.body, || {

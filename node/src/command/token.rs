@@ -74,9 +74,7 @@ async fn create(arguments: &TokenCreateArguments) -> Result<(), Failure> {
     });
     let made: Made = client.post("/v1/tokens", &body).await?.granted()?;
     if !made.enforced {
-        output::note(
-            "note: this node's doors ask for no token, because auth.token_file is not set",
-        );
+        output::note("note: this node does not require tokens, because auth.token_file is not set");
     }
     // Alone on its line, so that it can go straight into a file.
     output::result(arguments.reach.output, &made, || output::data(&made.token))
@@ -98,7 +96,7 @@ fn user(arguments: &TokenUserArguments) -> Result<(), Failure> {
     let line =
         users::line(&arguments.name, &arguments.scopes, &password).map_err(|error| Failure {
             status: Status::Usage,
-            ..Failure::caused("making the line", &error)
+            ..Failure::caused("creating the user line", &error)
         })?;
     output::data(&line)
 }
@@ -109,10 +107,10 @@ fn row(token: &About) -> Vec<String> {
         || "never".to_owned(),
         |ends_ms| {
             if ends_ms >= WRITABLE_UNIX_MS {
-                return "in a far future".to_owned();
+                return "in the far future".to_owned();
             }
             let at = UNIX_EPOCH + Duration::from_millis(ends_ms);
-            let over = if token.expired { " (over)" } else { "" };
+            let over = if token.expired { " (expired)" } else { "" };
             format!("{}{over}", humantime::format_rfc3339_seconds(at))
         },
     );
@@ -137,11 +135,11 @@ mod tests {
         assert_eq!(told(&about(None, false)), format!("{start}never"));
         assert_eq!(
             told(&about(Some(1_000), true)),
-            format!("{start}1970-01-01T00:00:01Z (over)")
+            format!("{start}1970-01-01T00:00:01Z (expired)")
         );
         assert_eq!(
             told(&about(Some(u64::MAX), false)),
-            format!("{start}in a far future")
+            format!("{start}in the far future")
         );
     }
 }

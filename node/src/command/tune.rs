@@ -75,7 +75,12 @@ fn order(arguments: &StrategyArguments) -> Value {
 
 /// The route of a service's strategy, with whatever was typed percent-encoded.
 fn strategy_path(service: &str) -> Result<String, Failure> {
-    let usage = || Failure::new(Status::Usage, format!("{service}: is not a service's name"));
+    let usage = || {
+        Failure::new(
+            Status::Usage,
+            format!("{service}: is not a valid service name"),
+        )
+    };
     // The host is never asked: only the path is taken from it.
     let mut url = reqwest::Url::parse("http://node/v1/services").map_err(|_| usage())?;
     let mut segments = url.path_segments_mut().map_err(|()| usage())?;
@@ -95,7 +100,7 @@ fn limits(told: &Value) -> String {
     });
     let is_settled = told.get("is_settled").and_then(Value::as_bool);
     let rest = if is_settled == Some(false) {
-        "; readers hold more, and the rest follows as they leave"
+        "; leased blocks exceed it and are evicted as their readers finish"
     } else {
         ""
     };
@@ -118,14 +123,14 @@ fn shards(told: &Value) -> Vec<Vec<String>> {
     shards.into_iter().flatten().map(row).collect()
 }
 
-/// `bul: quantized, as ordered; lossy down to int8, error up to 2 %`.
+/// `bul: quantized, set at run time; lossy down to int8, error up to 2 %`.
 fn stored(told: &Value) -> String {
     let word = |name: &str| told.get(name).and_then(Value::as_str).unwrap_or("-");
     let is_ordered = told.get("is_ordered").and_then(Value::as_bool) == Some(true);
     let source = if is_ordered {
-        "as ordered"
+        "set at run time"
     } else {
-        "as the settings say"
+        "from the settings"
     };
     let coarsest = match word("coarsest") {
         "-" => String::new(),
@@ -142,7 +147,7 @@ fn stored(told: &Value) -> String {
     let form = word("stored");
     let ahead = match number(told, "prefetch_blocks") {
         0 => String::new(),
-        blocks => format!("; up to {blocks} are read ahead"),
+        blocks => format!("; read-ahead up to {blocks} blocks"),
     };
     format!("{service}: {strategy}, {source}; blocks are stored {form}{coarsest}{error}{ahead}")
 }
@@ -209,14 +214,13 @@ mod tests {
     fn what_blocks_become_is_told_in_a_line() {
         let told = json!({"service": "bul", "strategy": "quantized", "is_ordered": true, "stored": "lossy",
             "coarsest": "int8", "error_max": 0.5});
-        let expected =
-            "bul: quantized, as ordered; blocks are stored lossy down to int8, error up to 50 %";
+        let expected = "bul: quantized, set at run time; blocks are stored lossy down to int8, error up to 50 %";
         assert_eq!(stored(&told), expected);
         let told = json!({"service": "bul", "strategy": "adaptive", "is_ordered": false, "stored": "raw",
             "coarsest": null, "error_max": 0.0});
         assert_eq!(
             stored(&told),
-            "bul: adaptive, as the settings say; blocks are stored raw"
+            "bul: adaptive, from the settings; blocks are stored raw"
         );
     }
 }

@@ -117,7 +117,7 @@ impl ModelCache {
         if !matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
             return Ok(file);
         }
-        watch.note("another process is fetching the same file: waiting for it");
+        watch.note("waiting for another process that is downloading the same file");
         let waiting = tokio::task::spawn_blocking(move || file.lock().map(|()| file));
         let locked = waiting.await.map_err(io::Error::other);
         locked.flatten().map_err(failed)

@@ -13,25 +13,25 @@ use crate::format;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HubError {
     /// The hub's address is none.
-    #[error("HF_ENDPOINT is no http:// or https:// address")]
+    #[error("HF_ENDPOINT is not an http:// or https:// URL")]
     Endpoint,
     /// No client for HTTPS.
-    #[error("cannot make an HTTPS client")]
+    #[error("cannot create an HTTPS client")]
     Client(#[source] reqwest::Error),
     /// Nobody answers, or not now.
-    #[error("{hub} does not answer: {why}")]
+    #[error("cannot reach {hub}: {why}")]
     Unreachable { hub: String, why: String },
     /// Only the cache may be used.
-    #[error("{model} is not whole in {}, and HF_HUB_OFFLINE lets nobody ask for it", cache.display())]
+    #[error("{model} is not fully cached in {}, and HF_HUB_OFFLINE prevents downloading it", cache.display())]
     Offline { model: String, cache: PathBuf },
     /// There is none, or it is private: the hub does not say which.
-    #[error("{model} is no folder here, and {hub} has no model of that name")]
+    #[error("{model} is not a local directory, and {hub} has no model with that name")]
     UnknownModel { model: String, hub: String },
     /// No such branch, tag or commit.
     #[error("{model} has no such revision")]
     UnknownRevision { model: String },
     /// The model is not for everybody.
-    #[error("{hub} does not give {model} away: {why}")]
+    #[error("{hub} denied access to {model}: {why}")]
     Refused {
         hub: String,
         model: String,
@@ -41,14 +41,14 @@ pub(super) enum HubError {
     #[error("{model} has no {file}")]
     MissingFile { model: String, file: String },
     /// Not what a hub answers.
-    #[error("{hub} answers for {file} as no hub does: {why}")]
+    #[error("{hub} sent an invalid response for {file}: {why}")]
     Answer {
         hub: String,
         file: String,
         why: String,
     },
     /// Other bytes than the hub promised.
-    #[error("{file} arrived damaged")]
+    #[error("the download of {file} is corrupt")]
     Damaged { file: String },
     /// Too little space, seen before anything was fetched.
     #[error("{} are needed in {}, and {} are free", format::bytes(*needed), folder.display(), format::bytes(*free))]
@@ -97,36 +97,40 @@ impl HubError {
     fn hint(&self) -> &'static str {
         match self {
             Self::Endpoint => {
-                "name the hub's address, such as https://huggingface.co, or leave it out"
+                "set it to the hub's URL, such as https://huggingface.co, or unset it"
             }
             Self::Client(_) => {
-                "install this machine's authorities (Debian: ca-certificates), or name them in SSL_CERT_FILE"
+                "install the system's CA certificates (Debian: ca-certificates), or set SSL_CERT_FILE"
             }
             Self::Unreachable { .. } => {
-                "try again: what has arrived is kept. Without a network, `ultrakv model pull` elsewhere and bring the cache here"
+                "try again: the download resumes. Without a network, run `ultrakv model pull` elsewhere and copy the cache here"
             }
             Self::Offline { .. } => {
-                "unset HF_HUB_OFFLINE, or `ultrakv model pull` elsewhere and bring the cache here"
+                "unset HF_HUB_OFFLINE, or run `ultrakv model pull` elsewhere and copy the cache here"
             }
             Self::UnknownModel { .. } => {
-                "check the spelling; a private model needs a token in HF_TOKEN; a folder may be written ./so"
+                "check the spelling; a private model needs a token in HF_TOKEN; write a local directory as ./path"
             }
-            Self::UnknownRevision { .. } => "name a branch, a tag or a commit, or none for main",
+            Self::UnknownRevision { .. } => {
+                "give a branch, a tag or a commit, or omit the revision for main"
+            }
             Self::Refused { .. } => {
-                "accept the model's terms on its page, and set HF_TOKEN to a token that may read it"
+                "accept the model's terms on its page, and set HF_TOKEN to a token with read access"
             }
             Self::MissingFile { .. } => {
                 "the engine reads config.json, tokenizer.json and safetensors; choose a model that has them"
             }
-            Self::Answer { .. } => "check that HF_ENDPOINT, or the proxy in between, is a hub",
+            Self::Answer { .. } => {
+                "check that HF_ENDPOINT, and any proxy in between, serves the Hugging Face hub API"
+            }
             Self::Damaged { .. } => {
-                "try again; if it happens again, something between here and the hub changes files"
+                "try again; if it recurs, something between this machine and the hub is altering files"
             }
             Self::Cache { source, .. } if source.kind() != ErrorKind::StorageFull => {
-                "HF_HOME names a folder that this process may write to"
+                "set HF_HOME to a directory that this process can write to"
             }
             Self::NoSpace { .. } | Self::Cache { .. } => {
-                "make room, or let HF_HOME name a folder with more; what has arrived is kept"
+                "free disk space, or set HF_HOME to a directory with more; partial downloads are kept"
             }
             Self::Model(error) => error.hint(),
         }

@@ -23,15 +23,13 @@ impl FromStr for ModelName {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (id, revision) = text.split_once('@').unwrap_or((text, REVISION_DEFAULT));
         let Some((organisation, name)) = id.split_once('/') else {
-            return Err(
-                "a model's name has two parts, such as HuggingFaceTB/SmolLM2-135M-Instruct",
-            );
+            return Err("a model name has two parts, such as HuggingFaceTB/SmolLM2-135M-Instruct");
         };
         if id.len() > NAME_CHARS_MAX || !is_part(organisation) || !is_part(name) {
-            return Err("no hub has a model of such a name");
+            return Err("this is not a valid model name on a hub");
         }
         if !revision.split('/').all(is_plain) {
-            return Err("after the @ stands a branch, a tag or a commit");
+            return Err("the @ must be followed by a branch, a tag or a commit");
         }
         Ok(Self {
             id: id.to_owned(),

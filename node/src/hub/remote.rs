@@ -96,7 +96,10 @@ impl<'a> Remote<'a> {
                 etag: etag.to_owned(),
                 bytes,
             }),
-            _ => Err(self.odd(file, "it names no commit, no ETag or no size".to_owned())),
+            _ => Err(self.odd(
+                file,
+                "the commit, the ETag or the size is missing".to_owned(),
+            )),
         }
     }
 
@@ -117,7 +120,7 @@ impl<'a> Remote<'a> {
         match answer.status() {
             StatusCode::PARTIAL_CONTENT if !range.starts_with(&begins) => Err(self.odd(
                 file,
-                format!("asked from byte {from} on, it sends `{range}`"),
+                format!("requested a range from byte {from}, received `{range}`"),
             )),
             status if status.is_success() => Ok(answer),
             _ => Err(self.refusal(&answer, file)),
@@ -150,7 +153,7 @@ impl<'a> Remote<'a> {
         HubError::Unreachable {
             hub: self.hub(),
             why: if error.is_timeout() {
-                "no answer in time".to_owned()
+                "timed out".to_owned()
             } else {
                 client::innermost(error)
             },

@@ -149,8 +149,8 @@ impl Client {
                     sleep(after).await;
                     continue;
                 }
-                End::Refused => bail!("{name} has reached a limit before anything is measured"),
-                End::Failed(why) => bail!("{name} does not answer: {why}"),
+                End::Refused => bail!("{name} hit a limit before the measurement began"),
+                End::Failed(why) => bail!("{name} does not respond: {why}"),
             };
             match said {
                 Said::Done(_) => return Ok(()),
@@ -159,7 +159,7 @@ impl Client {
             }
             sleep(LOOK_EVERY).await;
         }
-        bail!("{name} does not finish what it is asked for")
+        bail!("{name} does not finish its task")
     }
 
     /// Asks and thinks until the time is up. What was ordered is looked after before the next order.

@@ -69,7 +69,7 @@ async fn main() -> Result<()> {
     for service in &SERVICES {
         let mut clients = clients.iter();
         let first = clients.find(|client| client.service.name == service.name);
-        let first = first.with_context(|| format!("no token is for {}", service.name))?;
+        let first = first.with_context(|| format!("no token for {}", service.name))?;
         first.clone().warm().await?;
     }
     println!("{}", json!({"clients": clients.len()}));
@@ -79,7 +79,7 @@ async fn main() -> Result<()> {
     let flooding = flooding.filter(|client| is_flooding(client.service.name));
     let flooding = u32::try_from(flooding.count())?;
     if arguments.flood.is_some() && flooding == 0 {
-        bail!("no client is of the service that shall flood");
+        bail!("no client belongs to the service that should flood");
     }
     let every = Duration::from_secs(60) * flooding / arguments.flood_per_minute.max(1);
     let began = Instant::now();
@@ -151,7 +151,7 @@ fn clients(arguments: &Arguments) -> Result<Vec<Client>> {
 fn door(announced: &Value, service: &str) -> Result<String> {
     let door = announced.pointer(&format!("/services/{service}"));
     let door = door.and_then(Value::as_str).map(str::to_owned);
-    door.with_context(|| format!("a node has no door for {service}"))
+    door.with_context(|| format!("a node has no listener for {service}"))
 }
 
 fn read(path: &Path) -> Result<String> {

@@ -115,7 +115,7 @@ impl Service {
         };
         match answer.pointer(place).and_then(Value::as_bool) {
             Some(found) => Said::Done(Some(found)),
-            None => Said::Odd("an answer told nothing of the cache".to_owned()),
+            None => Said::Odd("a response had no cache information".to_owned()),
         }
     }
 }

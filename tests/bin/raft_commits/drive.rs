@@ -75,7 +75,7 @@ impl Member {
     }
 
     fn ask(&mut self, what: &Value) -> Result<()> {
-        let asks = self.asks.as_mut().context("it was told to end")?;
+        let asks = self.asks.as_mut().context("the member's stdin is closed")?;
         writeln!(asks, "{what}").context("a member is gone")
     }
 
@@ -178,17 +178,23 @@ impl Members {
         let index = told
             .iter()
             .filter_map(|said| said["applied_index"].as_u64());
-        let index = index.max().context("nobody told")?;
+        let index = index.max().context("no member reported an index")?;
         let told = self.all(&json!({"do": "tell", "index": index}))?;
         for said in &told {
-            ensure!(said["applied_index"] == index, "{said} beside {index}");
+            ensure!(
+                said["applied_index"] == index,
+                "{said} is not at index {index}"
+            );
             ensure!(
                 said["digest"] == told[0]["digest"],
                 "directories differ: {told:?}"
             );
         }
         let live: u64 = told.iter().filter_map(|said| said["live"].as_u64()).sum();
-        ensure!(told[0]["records"] == live, "{live} are live: {told:?}");
+        ensure!(
+            told[0]["records"] == live,
+            "expected {live} live records: {told:?}"
+        );
         Ok(told)
     }
 }

@@ -106,7 +106,7 @@ struct Member {
 #[expect(clippy::print_stdout, reason = "it is how members are spoken with")]
 fn say(line: &Value) -> Result<()> {
     println!("{line}");
-    std::io::stdout().flush().context("nobody listens")
+    std::io::stdout().flush().context("cannot flush stdout")
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {

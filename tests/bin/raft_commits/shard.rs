@@ -105,7 +105,7 @@ impl Shard {
         self.next += 1;
         Ok(Change::Add {
             place: self.place(block),
-            form: Form::new(Tier::Host, 0).context("no form")?,
+            form: Form::new(Tier::Host, 0).context("invalid block form")?,
         })
     }
 

@@ -20,7 +20,7 @@ pub enum WireError {
         ours: u16,
     },
     /// The first 48 bytes were damaged.
-    #[error("the checksum of a frame's first bytes is wrong")]
+    #[error("the checksum of a frame's fixed prefix is wrong")]
     Prelude,
     /// The header is longer than this lane allows.
     #[error("a header of {bytes} bytes is longer than {bytes_max}")]
@@ -97,10 +97,10 @@ impl WireError {
             Self::Magic { .. } => "check that the address is the cluster port of an UltraKV node",
             Self::Version { .. } => "run builds of neighbouring versions during an upgrade",
             Self::Prelude | Self::Checksum => {
-                "retry on a new connection; if it stays, suspect memory or the network card"
+                "retry on a new connection; if it persists, check the memory and the network card"
             }
             Self::HeaderTooLarge { .. } | Self::PayloadTooLarge { .. } => {
-                "send less in one frame, or several frames"
+                "send a smaller frame, or split it into several"
             }
             Self::UnknownKind { .. } => "upgrade the older node before the new kind is used",
             Self::Header { .. } => "report it with the versions of both nodes",

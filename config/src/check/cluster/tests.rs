@@ -131,7 +131,7 @@ fn lanes_stand_anywhere_if_others_can_dial_them() {
     refused(
         member(&[("cluster.bulk_bind", "127.0.0.1:7801")]),
         "cluster.bulk_bind",
-        "the address of admin.bind too",
+        "is also used by admin.bind",
     );
     let shared = member(&[("cluster.bind", "127.0.0.1:7801")]);
     assert_eq!(warned(shared), [], "UDP and TCP do not meet");

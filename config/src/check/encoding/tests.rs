@@ -166,7 +166,7 @@ fn a_ratio_that_no_contract_allows_stops_the_start_and_names_the_best() {
             ("services.default.error_max", "1"),
         ],
         ratio,
-        "cannot be had at any accepted error: 0.2 is the best",
+        "is unreachable at any error_max: 0.2 is the best",
     );
     refused(
         &[
@@ -176,7 +176,7 @@ fn a_ratio_that_no_contract_allows_stops_the_start_and_names_the_best() {
             ("services.default.error_max", "0.5"),
         ],
         ratio,
-        "less than 8 bits a number take, which is 0.53",
+        "with 8 bits per number: the best ratio is 0.53",
     );
     // Who states nothing is not asked, when somebody states enough.
     let stated = [
@@ -192,22 +192,22 @@ fn wishes_that_contradict_each_other_stop_the_start() {
     refused(
         &[("cache.strategy", "compressed"), ("cache.compress", "no")],
         "cache.compress",
-        "`compressed` is nothing else",
+        "`compressed` requires it",
     );
     refused(
         &[("cache.strategy", "quantized"), ("cache.quantize", "no")],
         "cache.quantize",
-        "`quantized` is nothing else",
+        "`quantized` requires it",
     );
     refused(
         &[("cache.quantize", "yes"), ("cache.quantization_bits", "6")],
         "cache.quantization_bits",
-        "6 bits a number",
+        "6 bits per number",
     );
     refused(
         &[("cache.quantize", "yes"), ("cache.quantization_bits", "4")],
         "cache.quantization_bits",
-        "int4, which costs attention about 0.3",
+        "int4, which causes a relative error of about 0.3",
     );
 }
 
@@ -339,9 +339,9 @@ fn a_services_own_options_are_checked_as_the_nodes_are() {
         ratio,
         "0.7 is the best",
     );
-    refused(&[quantized, (bits, "6")], bits, "6 bits a number");
+    refused(&[quantized, (bits, "6")], bits, "6 bits per number");
     let quantize = "services.bul.quantize";
-    refused(&[quantized, (quantize, "no")], quantize, "nothing else");
+    refused(&[quantized, (quantize, "no")], quantize, "requires it");
     warned(&[(bits, "8")], bits);
     warned(&[(ratio, "0.8")], ratio);
     let ahead = "services.bul.prefetch_blocks";

@@ -61,10 +61,10 @@ fn only_a_target_that_can_check_signatures_is_told_of_tasks() {
     assert_eq!(settings.services["bul"].webhook.as_deref(), Some("hooks"));
     refused(
         &with("url: 'http://a'"),
-        "error[config.contradiction]: services.bul.webhook: names `hooks`, which has no secret_file: anybody could send it such messages\n  --> kv.yaml:2:27\n  hint: make one with: printf 'whsec_%s\\n' \"$(openssl rand -base64 32)\"",
+        "error[config.contradiction]: services.bul.webhook: names `hooks`, which has no secret_file, so its webhooks could be forged\n  --> kv.yaml:2:27\n  hint: create one with: printf 'whsec_%s\\n' \"$(openssl rand -base64 32)\"",
     );
     refused(
         "services: {bul: {webhook: hooks}}",
-        "error[config.contradiction]: services.bul.webhook: names `hooks`, which is no target\n  --> kv.yaml:1:27\n  hint: name it under `outbound.targets`, with its url",
+        "error[config.contradiction]: services.bul.webhook: names `hooks`, which is not a configured target\n  --> kv.yaml:1:27\n  hint: add it under `outbound.targets`, with its url",
     );
 }

@@ -276,7 +276,7 @@ impl Access {
         if shown.is_late(now_seconds) {
             let told = format!("the request was not signed within a minute of {now_seconds}");
             return Err(unauthorized("signature_late", &told)
-                .hint("sign when you send, and keep the clock right: x-ultrakv-time is in seconds since 1970"));
+                .hint("sign just before sending, and check the clock: x-ultrakv-time is in seconds since 1970"));
         }
         let named = single(asked.headers, &SERVICE)?;
         let caller = self.admit(door, named, &grant, asked.verb, asked.address)?;
@@ -284,9 +284,9 @@ impl Access {
         if registry.is_first(&name, signature::NONCE_SECONDS).await? {
             return Ok(caller);
         }
-        let told = "a request with this nonce was heard before";
+        let told = "a request with this nonce was already received";
         Err(unauthorized("signature_replayed", told)
-            .hint("draw a new nonce and sign again, also when a request is repeated"))
+            .hint("sign every request with a new nonce, including retries"))
     }
 
     fn admit(
@@ -310,7 +310,7 @@ impl Access {
         }
         Err(
             Problem::bad_request("service_unknown", "the named service is not configured")
-                .hint("add it under services in the configuration, or name one that is there")
+                .hint("add it under services in the configuration, or use a configured service")
                 .param(SERVICE.as_str()),
         )
     }
@@ -322,7 +322,10 @@ impl Access {
         address: IpAddr,
     ) -> Result<Grant, Problem> {
         let Some(token) = token else {
-            return Err(unauthorized("token_missing", "this door asks for a token"));
+            return Err(unauthorized(
+                "token_missing",
+                "this listener requires a token",
+            ));
         };
         let attempt = Attempt::token(address, token);
         self.check(&attempt)?;
@@ -371,7 +374,8 @@ impl Access {
             TokenStanding::Valid(record) => {
                 let scopes = Scopes::among(record.scopes.iter().map(String::as_str));
                 let scopes = scopes.map_err(|_| {
-                    let told = "this node cannot read how often the token may be used: another version made it";
+                    let told =
+                        "this node cannot parse the token's quotas, which another version wrote";
                     unauthorized("token_unknown", told)
                 })?;
                 Ok(Grant {
@@ -380,16 +384,13 @@ impl Access {
                     proof: Proof::Token(digest),
                 })
             }
-            TokenStanding::Expired(_) => Err(unauthorized(
-                "token_expired",
-                "the time of this token is over",
-            )),
-            TokenStanding::Unknown => {
-                Err(unauthorized("token_unknown", "the token is not known here"))
+            TokenStanding::Expired(_) => {
+                Err(unauthorized("token_expired", "the token has expired"))
             }
+            TokenStanding::Unknown => Err(unauthorized("token_unknown", "the token is unknown")),
             TokenStanding::Unsure => Err(Problem::unavailable(
                 "token_unsure",
-                "this node has not heard from a majority of its cluster lately, so it cannot tell whether the token is good",
+                "this node cannot verify the token: it has had no recent contact with a majority of the cluster",
             )),
         }
     }
@@ -402,7 +403,10 @@ impl Access {
             let key = self.key(session::KEY);
             let users = proofs.users.as_ref().map(|users| users.now());
             let (Some(key), Some(users)) = (key, users) else {
-                return Err(unauthorized("token_unknown", "nobody signs in here"));
+                return Err(unauthorized(
+                    "token_unknown",
+                    "password login is not enabled",
+                ));
             };
             let user = session::read(&key, token, &users)?;
             return Ok(Grant {
@@ -412,7 +416,7 @@ impl Access {
             });
         }
         let Some(jwt) = &proofs.jwt else {
-            let told = "this door takes no signed tokens";
+            let told = "this listener does not accept JWTs";
             return Err(unauthorized("token_unknown", told));
         };
         let subject = jwt.read(token)?;
@@ -453,25 +457,26 @@ fn chosen<'r>(
     verb: Verb,
 ) -> Result<&'r str, Problem> {
     if scopes.is_empty() {
-        return Err(forbidden("no_scope", "nothing is allowed with this proof")
+        return Err(forbidden("no_scope", "the credential has no scopes")
             .hint("give it a scope, such as bul:read"));
     }
     let admin_only = scopes.iter().all(|scope| scope.service() == ADMIN_SERVICE);
     if door != Door::Admin && admin_only {
-        let told = "the token opens the admin door only";
-        return Err(forbidden("admin_only", told).hint("use the token of a service"));
+        let told = "the token is valid only on the admin listener";
+        return Err(forbidden("admin_only", told).hint("use a token with a service scope"));
     }
     let service = match (door.service(), named) {
         (Some(own), Some(named)) if own != named => {
-            return Err(
-                forbidden("service_mismatch", "this door is for another service")
-                    .hint("leave out x-ultrakv-service: the door already names the service"),
-            );
+            return Err(forbidden(
+                "service_mismatch",
+                "this listener belongs to another service",
+            )
+            .hint("omit x-ultrakv-service: the listener determines the service"));
         }
         (Some(own), _) => own,
         (None, Some(named)) => named,
         (None, None) => scopes.implied(DEFAULT_SERVICE).ok_or_else(|| {
-            let told = "the token is good for several services, and the request names none";
+            let told = "the token is valid for several services, and the request names none";
             Problem::bad_request("service_unnamed", told)
                 .hint("name the service in the header x-ultrakv-service")
                 .param(SERVICE.as_str())
@@ -486,17 +491,17 @@ pub(super) fn allowed(scopes: &Scopes, service: &str, verb: Verb) -> Result<(), 
         Some(allowed) if allowed >= verb => Ok(()),
         Some(_) => Err(forbidden(
             "read_only",
-            format!("the token may read {service}, and this request does more"),
+            format!("the token has read-only access to {service}"),
         )
         .hint(format!("use a token with the scope {service}:write"))),
         None if service == ADMIN_SERVICE => {
-            let told = "this token does not open the admin door";
+            let told = "the token is not valid on the admin listener";
             Err(forbidden("not_admin", told)
                 .hint("use a token with the scope admin:read or admin:write"))
         }
         None => Err(
             forbidden("service_mismatch", "the token belongs to another service")
-                .hint("use a token of this service, or leave out x-ultrakv-service"),
+                .hint("use a token for this service, or omit x-ultrakv-service"),
         ),
     }
 }

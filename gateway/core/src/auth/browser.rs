@@ -22,15 +22,15 @@ use crate::problem::Problem;
 pub fn check(request: &Parts, welcome: &[String]) -> Result<(), Problem> {
     let Some(host) = host(request) else {
         return Err(
-            Problem::bad_request("host_missing", "the request names no valid host")
-                .hint("send one header host, as HTTP/1.1 asks"),
+            Problem::bad_request("host_missing", "the request has no valid host header")
+                .hint("send exactly one host header, as HTTP/1.1 requires"),
         );
     };
     if !is_this_machine(host.host()) {
         return Err(Problem::new(
             StatusCode::MISDIRECTED_REQUEST,
             "host_foreign",
-            "without a token file this door answers only under the names of this machine",
+            "without a token file, this listener accepts only loopback host names",
         )
         .hint("use localhost, 127.0.0.1 or [::1], or configure auth.token_file"));
     }
@@ -38,9 +38,9 @@ pub fn check(request: &Parts, welcome: &[String]) -> Result<(), Problem> {
         return Err(Problem::new(
             StatusCode::FORBIDDEN,
             "cross_site",
-            "without a token file this door does not answer pages of other sites",
+            "without a token file, this listener refuses cross-site requests",
         )
-        .hint("call from a program or from a page of this door, or configure auth.token_file"));
+        .hint("call it from a program or a same-origin page, or configure auth.token_file"));
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ pub(super) fn token(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
             _ => {
                 return Err(unauthorized(
                     "scheme_unknown",
-                    "the door knows only the scheme Bearer",
+                    "only the Bearer scheme is supported",
                 ));
             }
         },
@@ -71,6 +71,6 @@ pub(super) fn single<'h>(
 pub(super) fn unauthorized(code: &'static str, detail: &str) -> Problem {
     let scheme = HeaderValue::from_static("Bearer realm=\"ultrakv\"");
     Problem::new(StatusCode::UNAUTHORIZED, code, detail)
-        .hint("send authorization: Bearer <token> or x-api-key: <token>; `ultrakv token create` makes one")
+        .hint("send authorization: Bearer <token> or x-api-key: <token>; `ultrakv token create` creates a token")
         .header(header::WWW_AUTHENTICATE, scheme)
 }

@@ -97,19 +97,19 @@ impl Jwt {
     /// 401 when it was not signed by a key of the issuer, is for somebody else, or its time is over; 503 while there are no keys.
     pub(super) fn read(&self, token: &str) -> Result<Subject, Problem> {
         let refused = |why: &str| {
-            let told = format!("the signed token is not accepted: {why}");
+            let told = format!("the JWT was rejected: {why}");
             unauthorized("jwt_refused", &told)
         };
         let Some(header) = header(token) else {
-            return Err(refused("its header names no algorithm that signs"));
+            return Err(refused("its header names no supported signing algorithm"));
         };
         let keys = self.source.now();
         if keys.is_empty() {
             self.source.ask();
-            let told = "the keys of the tokens' issuer could not be fetched yet";
+            let told = "the JWT issuer's keys have not been fetched yet";
             return Err(Problem::unavailable("jwt_keys_missing", told));
         }
-        let mut why = "no key of the issuer signed it";
+        let mut why = "it is not signed by any of the issuer's keys";
         let mut fitting = keys.fitting(&header).take(TRIED_MAX).peekable();
         if fitting.peek().is_none() {
             // Perhaps the issuer has a new key.
@@ -120,18 +120,15 @@ impl Jwt {
                 Ok(claims) => return self.subject(&claims).map_err(refused),
                 Err(ErrorKind::InvalidSignature) => {}
                 Err(ErrorKind::ExpiredSignature) => {
-                    return Err(unauthorized(
-                        "token_expired",
-                        "the time of this token is over",
-                    ));
+                    return Err(unauthorized("token_expired", "the token has expired"));
                 }
-                Err(ErrorKind::InvalidIssuer) => why = "another house issued it",
-                Err(ErrorKind::InvalidAudience) => why = "it is for somebody else",
-                Err(ErrorKind::ImmatureSignature) => why = "its time has not come",
+                Err(ErrorKind::InvalidIssuer) => why = "its issuer (`iss`) does not match",
+                Err(ErrorKind::InvalidAudience) => why = "its audience (`aud`) does not match",
+                Err(ErrorKind::ImmatureSignature) => why = "it is not valid yet (`nbf`)",
                 Err(ErrorKind::MissingRequiredClaim(_)) => {
-                    why = "it does not say until when, from whom and for whom it is";
+                    why = "it lacks a required claim (`exp`, `iss` or `aud`)";
                 }
-                Err(_) => why = "it is damaged",
+                Err(_) => why = "it is malformed",
             }
         }
         Err(refused(why))
@@ -155,7 +152,7 @@ impl Jwt {
         let name = name.filter(|name| {
             (1..=SUBJECT_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
         });
-        let name = name.ok_or("it names no subject")?;
+        let name = name.ok_or("it has no subject (`sub`)")?;
         let found = self
             .claim
             .iter()
@@ -172,7 +169,7 @@ impl Jwt {
                 continue;
             }
             let word = Word::among_others(word);
-            meant.extend(word.map_err(|_| "it names a rate that cannot be read")?);
+            meant.extend(word.map_err(|_| "it contains an invalid rate")?);
         }
         Ok(Subject {
             name: name.to_owned(),

@@ -74,18 +74,19 @@ impl Desk {
         let users = access.proofs().and_then(|proofs| proofs.users.as_ref());
         let (Some(users), Some(key)) = (users, access.key(session::KEY)) else {
             return Err(
-                Problem::not_found("login_off", "nobody can sign in here").hint(
-                    "name a file of users in auth.user_file; `ultrakv token user` makes its lines",
-                ),
+                Problem::not_found("login_off", "password login is not enabled")
+                    .hint("set auth.user_file; `ultrakv token user` generates its lines"),
             );
         };
         if name.len() > TEXT_BYTES_MAX || password.len() > TEXT_BYTES_MAX {
-            let told = format!("names and passwords have at most {TEXT_BYTES_MAX} bytes");
-            return Err(Problem::bad_request("login_too_long", told).hint("send less"));
+            let told = format!("names and passwords are limited to {TEXT_BYTES_MAX} bytes");
+            return Err(
+                Problem::bad_request("login_too_long", told).hint("use a shorter name or password")
+            );
         }
         self.check_pause(from)?;
         let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-            return Err(Problem::busy("as many people are signing in as may"));
+            return Err(Problem::busy("too many logins are in progress"));
         };
         let turn = Arc::clone(&self.turns).acquire_owned().await;
         let users = users.now();
@@ -98,9 +99,8 @@ impl Desk {
         let Some(user) = tried.await.map_err(|_| Problem::internal("login_failed"))? else {
             self.count_wrong(from);
             return Err(
-                unauthorized("login_wrong", "the name or the password is wrong").hint(
-                    "check both; after 10 wrong ones from one address it has to wait for 5 minutes",
-                ),
+                unauthorized("login_wrong", "the name or the password is wrong")
+                    .hint("check both; after 10 failures, an address must wait 5 minutes"),
             );
         };
         session::sign(&key, &user, self.clock.unix().seconds())
@@ -116,7 +116,7 @@ impl Desk {
             return Ok(());
         };
         let seconds = u32::try_from(left.as_secs()).unwrap_or(u32::MAX);
-        let told = "too many wrong passwords came from here";
+        let told = "too many failed logins from your address";
         Err(
             Problem::new(StatusCode::TOO_MANY_REQUESTS, "login_paused", told)
                 .hint("wait for the time in Retry-After")

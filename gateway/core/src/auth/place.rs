@@ -79,16 +79,16 @@ impl Places {
                 break;
             }
             address = parse(said).ok_or_else(|| {
-                let told = "a proxy says for whom it speaks, and that is no address";
+                let told = "a trusted proxy sent an invalid address in x-forwarded-for";
                 Problem::bad_request("forwarded_invalid", told)
-                    .hint("let the proxy append the address of its client, and nothing else")
+                    .hint("configure the proxy to append only its client's IP address")
                     .param(FORWARDED.as_str())
             })?;
         }
         if answers(&self.allow, &self.deny, address) {
             return Ok(ClientAddress(address));
         }
-        Err(refused("this door does not answer at your address"))
+        Err(refused("your address is not allowed on this listener"))
     }
 }
 
@@ -140,7 +140,7 @@ impl ServiceNetworks {
     pub(super) fn check(&self, service: &str, address: IpAddr) -> Result<(), Problem> {
         match self.0.get(service) {
             Some([allow, deny]) if !answers(allow, deny, address.to_canonical()) => {
-                Err(refused("this service does not answer at your address"))
+                Err(refused("your address is not allowed for this service"))
             }
             _ => Ok(()),
         }
@@ -148,9 +148,8 @@ impl ServiceNetworks {
 }
 
 fn refused(told: &str) -> Problem {
-    Problem::new(StatusCode::FORBIDDEN, "address_refused", told).hint(
-        "the operator names the networks in `allow` and `deny` of the door and of the service",
-    )
+    Problem::new(StatusCode::FORBIDDEN, "address_refused", told)
+        .hint("ask the operator to check `allow` and `deny` for the listener and the service")
 }
 
 /// Whether somebody is among those who are allowed, which everybody is where nobody is named, and not among those who are denied.

@@ -50,7 +50,7 @@ impl Access {
                 signer.map(|signer| signer.scopes.clone().into())
             }
         };
-        let gone = || unauthorized("token_unknown", "who proved it is not known here any more");
+        let gone = || unauthorized("token_unknown", "the credential is no longer valid");
         let scopes = scopes.ok_or_else(gone)?;
         allowed(&scopes, service, verb)
     }

@@ -58,7 +58,8 @@ impl FromStr for Quota {
         let unit = amount.strip_prefix(count).unwrap_or_default();
         let known = UNITS.into_iter().find(|(name, ..)| *name == unit);
         let (_, measure, size) = known.ok_or_else(|| RateError {
-            reason: "counts neither requests, nor `tokens`, nor KiB, MiB, GiB or TiB".to_owned(),
+            reason: "has an unknown unit: use none for requests, `tokens`, KiB, MiB, GiB or TiB"
+                .to_owned(),
         })?;
         let mut rate: Rate = format!("{count}/{window}").parse()?;
         rate.requests = rate.requests.checked_mul(size).ok_or_else(|| RateError {

@@ -65,7 +65,7 @@ impl ScopeError {
     /// The stable name of this kind of error.
     pub const CODE: &'static str = "scope_invalid";
     /// What to write instead.
-    pub const HINT: &'static str = "such as bul:read, bul:write, *:read for every service, admin:write for the admin door, rate:100/minute, rate:200000tokens/day or rate:1GiB/day";
+    pub const HINT: &'static str = "use scopes such as bul:read, bul:write, *:read for every service, admin:write for the admin listener, rate:100/minute, rate:200000tokens/day or rate:1GiB/day";
 }
 
 impl Scope {

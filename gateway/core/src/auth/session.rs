@@ -52,7 +52,7 @@ pub(crate) fn sign(key: &[u8; 32], user: &User, now_seconds: u64) -> Result<Stri
     let signed =
         EncodingKey::from_secret(key).and_then(|key| jsonwebtoken::encode(&header, &claims, &key));
     signed.map_err(|error| {
-        tracing::error!(%error, "a session could not be signed");
+        tracing::error!(%error, "cannot sign a session token");
         Problem::internal("session_unsigned")
     })
 }
@@ -70,7 +70,7 @@ pub(super) fn read(key: &[u8; 32], token: &str, users: &Users) -> Result<User, P
     let claims = jsonwebtoken::decode::<Claims>(token, &key, &validation)
         .map_err(|error| match error.kind() {
             jsonwebtoken::errors::ErrorKind::ExpiredSignature => {
-                unauthorized("token_expired", "the session is over")
+                unauthorized("token_expired", "the session has expired")
                     .hint("sign in again at /api/v1/auth/login")
             }
             _ => unknown(),
@@ -82,7 +82,7 @@ pub(super) fn read(key: &[u8; 32], token: &str, users: &Users) -> Result<User, P
         .ok_or_else(|| {
             unauthorized(
                 "session_ended",
-                "what the user may do has changed since they signed in",
+                "the user's account has changed since they signed in",
             )
             .hint("sign in again at /api/v1/auth/login")
         })

@@ -55,10 +55,10 @@ pub(super) struct Signer {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SignerFileError {
     /// The file could not be read, or is larger than any such file is.
-    #[error("cannot read the file of signers: {0}")]
+    #[error("cannot read the signer file: {0}")]
     Unreadable(String),
     /// A line is not `name scopes secret`.
-    #[error("line {line} of the file of signers is not \"name scopes secret\": {reason}")]
+    #[error("line {line} of the signer file is not \"name scopes secret\": {reason}")]
     Malformed {
         /// The line, from 1.
         line: usize,
@@ -83,7 +83,7 @@ impl SignerFileError {
         match self {
             Self::Unreadable(_) => "check auth.signer_file and that this user may read the file",
             Self::Malformed { .. } => {
-                "write one \"name scopes secret\" a line, for example: robot bul:write, and a secret from `openssl rand -hex 32`"
+                "write one \"name scopes secret\" per line, for example robot bul:write followed by a secret from `openssl rand -hex 32`"
             }
         }
     }
@@ -119,7 +119,7 @@ impl Signers {
             let refused = |reason| SignerFileError::Malformed { line, reason };
             let (name, signer) = Signer::parse(content).map_err(refused)?;
             if signers.insert(name, signer).is_some() {
-                return Err(refused("the name has a line already"));
+                return Err(refused("the name is listed twice"));
             }
         }
         Ok(Self(signers))
@@ -134,12 +134,12 @@ impl Signer {
     fn parse(line: &str) -> Result<(String, Self), &'static str> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [name, scopes, secret] = words.as_slice() else {
-            return Err("it has not three words");
+            return Err("it does not have exactly three fields");
         };
         let scopes = scopes.split(',').map(str::parse::<Word>);
         let scopes = scopes
             .collect::<Result<_, _>>()
-            .map_err(|_| "the second word lists no scopes")?;
+            .map_err(|_| "the second field is not a list of scopes")?;
         if secret.chars().count() < SECRET_CHARS_MIN {
             return Err("the secret has fewer than 32 characters");
         }
@@ -185,12 +185,12 @@ impl<'h> Shown<'h> {
     pub(super) fn read(headers: &'h HeaderMap) -> Result<Self, Problem> {
         if headers.contains_key(axum::http::header::AUTHORIZATION) || headers.contains_key(API_KEY)
         {
-            let told = "the request has a token and a signature";
-            return Err(Problem::bad_request("proof_twice", told).hint("send one of them"));
+            let told = "the request has both a token and a signature";
+            return Err(Problem::bad_request("proof_twice", told).hint("send only one of them"));
         }
         let wrong = |name: &HeaderName, form: &str| {
             Problem::bad_request("signature_header", format!("{name} is not {form}"))
-                .hint("docs/security.md shows how a request is signed")
+                .hint("see docs/security.md for how to sign a request")
                 .param(name.as_str())
         };
         let text = |name: &HeaderName| {
@@ -255,14 +255,14 @@ fn from_hex(text: &str) -> Option<[u8; 32]> {
 pub(super) fn refused() -> Problem {
     unauthorized(
         "signature_wrong",
-        "the signature is not that of this request",
+        "the signature does not match the request",
     )
-    .hint("docs/security.md shows how a request is signed; sign exactly what is sent")
+    .hint("sign exactly what is sent; see docs/security.md")
 }
 
 /// A body that is not what was signed.
 #[derive(Debug, Error)]
-#[error("the body is not the one that was signed")]
+#[error("the body does not match the signed digest")]
 struct Forged;
 
 /// Whether a body could not be read because it is not what was signed.

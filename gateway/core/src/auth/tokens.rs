@@ -81,7 +81,7 @@ pub enum TokenFileError {
         first: usize,
     },
     /// There is no token in the file, so nobody could come in.
-    #[error("the token file holds no token")]
+    #[error("the token file contains no token")]
     Empty,
 }
 
@@ -106,11 +106,11 @@ impl TokenFileError {
         match self {
             Self::Unreadable { .. } => "check auth.token_file and that this user may read the file",
             Self::TooLarge | Self::Malformed { .. } | Self::Empty => {
-                "write one \"service token\" pair a line, for example: default 4f9c0d5e8b7a6c3d2e1f"
+                "write one \"service token\" pair per line, for example: default 4f9c0d5e8b7a6c3d2e1f"
             }
-            Self::TooShort { .. } => "make a token with: head -c 24 /dev/urandom | base64",
+            Self::TooShort { .. } => "generate a token with: head -c 24 /dev/urandom | base64",
             Self::UnknownService { .. } => "add the service under services, or remove the line",
-            Self::Repeated { .. } => "give every line a token of its own",
+            Self::Repeated { .. } => "use a different token on each line",
         }
     }
 }
@@ -223,7 +223,7 @@ pub(super) fn exposed(key: &str, path: &Path) -> Option<Warning> {
         key: key.to_owned(),
         origin: Origin::Default,
         message: format!(
-            "the file {} has mode {mode:03o}: others on this machine may read it",
+            "the file {} has mode {mode:03o}: other users on this machine can read it",
             path.display()
         ),
         hint: Some(format!("chmod 600 {}", path.display())),

@@ -134,10 +134,10 @@ impl Tries {
         }
         metrics::counter!(HELD_BACK).increment(1);
         let seconds = u32::try_from(pause_us.div_ceil(1_000_000)).unwrap_or(u32::MAX);
-        let told = "too many wrong tokens or signatures came from your address";
+        let told = "too many invalid tokens or signatures from your address";
         Err(
             Problem::new(StatusCode::TOO_MANY_REQUESTS, "proofs_held_back", told)
-                .hint("wait for the time in Retry-After, and send a token that is good")
+                .hint("wait for the time in Retry-After, then send a valid token")
                 .retry_after(seconds),
         )
     }

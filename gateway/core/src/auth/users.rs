@@ -75,7 +75,9 @@ impl UserFileError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Unreadable(_) => "check auth.user_file and that this user may read the file",
-            Self::Malformed { .. } => "`ultrakv token user NAME --scope SERVICE:VERB` makes a line",
+            Self::Malformed { .. } => {
+                "generate a line with `ultrakv token user NAME --scope SERVICE:VERB`"
+            }
         }
     }
 }
@@ -84,7 +86,7 @@ impl UserFileError {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum UserError {
     /// The name would not survive in a line.
-    #[error("a user's name is 1 to 63 letters, digits, `.`, `-`, `_` or `@`")]
+    #[error("a user name must be 1 to 63 letters, digits, `.`, `-`, `_` or `@`")]
     Name,
     /// The password can be guessed.
     #[error("the password has fewer than {PASSWORD_CHARS_MIN} characters")]
@@ -93,7 +95,7 @@ pub enum UserError {
     #[error(transparent)]
     Scope(#[from] ScopeError),
     /// The digest could not be made.
-    #[error("cannot digest the password: {0}")]
+    #[error("cannot hash the password: {0}")]
     Digest(String),
 }
 
@@ -155,7 +157,7 @@ impl Users {
             };
             let user = User::parse(line).map_err(refused)?;
             if users.insert(user.name.clone(), user).is_some() {
-                return Err(refused("the user has a line already"));
+                return Err(refused("the user is listed twice"));
             }
         }
         Ok(Self(users))
@@ -181,19 +183,21 @@ impl User {
     fn parse(line: &str) -> Result<Self, &'static str> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [name, scopes, digest] = words.as_slice() else {
-            return Err("it has not three words");
+            return Err("it does not have exactly three fields");
         };
         if !is_name(name) {
-            return Err("the first word is no name");
+            return Err("the first field is not a valid user name");
         }
         let scopes = scopes.split(',').map(str::parse::<Word>);
         let scopes: Scopes = scopes
             .collect::<Result<_, _>>()
-            .map_err(|_| "the second word lists no scopes")?;
-        let parsed = PasswordHash::new(digest).map_err(|_| "the third word is no digest")?;
-        let cost = Params::try_from(&parsed).map_err(|_| "the third word is no Argon2 digest")?;
+            .map_err(|_| "the second field is not a list of scopes")?;
+        let parsed =
+            PasswordHash::new(digest).map_err(|_| "the third field is not a password digest")?;
+        let cost =
+            Params::try_from(&parsed).map_err(|_| "the third field is not an Argon2 digest")?;
         if cost.m_cost() > MEMORY_KIB_MAX || cost.t_cost() > PASSES_MAX {
-            return Err("the digest asks for more work than a node gives");
+            return Err("the digest's cost parameters exceed the node's limits");
         }
         Ok(Self {
             name: (*name).to_owned(),
@@ -244,13 +248,13 @@ mod tests {
     fn a_wrong_line_is_refused_with_its_number() {
         let digest = NOBODY;
         for (text, says) in [
-            (format!("ana {digest}"), "three words"),
-            (format!("a/b bul:read {digest}"), "no name"),
-            (format!("ana bul {digest}"), "no scopes"),
-            ("ana bul:read secret".to_owned(), "no digest"),
+            (format!("ana {digest}"), "three fields"),
+            (format!("a/b bul:read {digest}"), "not a valid user name"),
+            (format!("ana bul {digest}"), "not a list of scopes"),
+            ("ana bul:read secret".to_owned(), "not a password digest"),
             (
                 format!("ana bul:read {}", digest.replace("m=19456", "m=4000000")),
-                "more work",
+                "cost parameters",
             ),
             (
                 format!("eva bul:read {digest}\neva bul:read {digest}"),

@@ -62,9 +62,9 @@ pub(crate) async fn weigh(counting: &Arc<dyn Counting>, request: Request, next: 
 /// 429, with the time after which something is there again.
 fn used_up(wait: Duration) -> Problem {
     let seconds = wait.as_millis().div_ceil(1_000);
-    let told = "the bytes that this proof may have sent and answered are used up";
+    let told = "this credential's quota of request and response bytes is used up";
     Problem::new(StatusCode::TOO_MANY_REQUESTS, "quota_used_up", told)
-        .hint("Retry after the time in Retry-After, or ask the operator for a larger quota.")
+        .hint("retry after the time in Retry-After, or ask the operator for a larger quota")
         .retry_after(u32::try_from(seconds).unwrap_or(u32::MAX).max(1))
 }
 

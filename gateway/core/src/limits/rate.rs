@@ -262,10 +262,10 @@ pub async fn hold(State(gate): State<RateGate>, request: Request, next: Next) ->
 
 /// 429, with the time after which one more request is within the rate.
 fn beyond(rate: Rate, allowance: Allowance) -> Problem {
-    let told = format!("the rate of {rate} is used up");
+    let told = format!("the rate limit of {rate} is exceeded");
     let wait = u32::try_from(seconds(allowance.wait_ms)).unwrap_or(u32::MAX);
     let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", told)
-        .hint("come back after the time in Retry-After; every answer says in RateLimit-Remaining how many requests are left")
+        .hint("retry after the time in Retry-After; RateLimit-Remaining in every response shows how many requests are left")
         .retry_after(wait.max(1));
     let headers = standing(rate, allowance);
     headers.iter().fold(problem, |problem, (name, value)| {

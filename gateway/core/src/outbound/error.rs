@@ -13,28 +13,28 @@ use crate::problem::Problem;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum OutboundError {
     /// Settings name no such target.
-    #[error("`{target}` is no configured target")]
+    #[error("`{target}` is not a configured target")]
     UnknownTarget {
         /// The name asked for.
         target: String,
     },
     /// The URL lies in no configured target.
-    #[error("the URL lies in no configured target")]
+    #[error("the URL is not under any configured target")]
     NotConfigured,
     /// The path leads out of the target.
-    #[error("the path leads out of `{target}`")]
+    #[error("the path escapes the base URL of `{target}`")]
     Outside {
         /// The target's name.
         target: String,
     },
     /// The target's name stands for addresses only that it may not lie at.
-    #[error("`{target}` is at an address that it may not lie at")]
+    #[error("the address of `{target}` is not allowed")]
     Forbidden {
         /// The target's name.
         target: String,
     },
     /// It has failed so often that it is left alone for now.
-    #[error("`{target}` keeps failing and is left alone for now")]
+    #[error("the circuit breaker for `{target}` is open after repeated failures")]
     Open {
         /// The target's name.
         target: String,
@@ -42,7 +42,7 @@ pub enum OutboundError {
         pause: Duration,
     },
     /// As many calls are in progress as may be.
-    #[error("as many calls to `{target}` are in progress as may be")]
+    #[error("`{target}` is at its limit of concurrent calls")]
     Busy {
         /// The target's name.
         target: String,
@@ -54,19 +54,19 @@ pub enum OutboundError {
         target: String,
     },
     /// It said nothing for too long.
-    #[error("`{target}` did not answer in time")]
+    #[error("`{target}` did not respond in time")]
     Silent {
         /// The target's name.
         target: String,
     },
     /// The connection ended in the middle of a request or its answer.
-    #[error("`{target}` broke off")]
+    #[error("the connection to `{target}` broke before the response was complete")]
     Broken {
         /// The target's name.
         target: String,
     },
     /// The answer is longer than is taken from it.
-    #[error("the answer of `{target}` is longer than {bytes_max} bytes")]
+    #[error("the response of `{target}` is larger than {bytes_max} bytes")]
     TooLong {
         /// The target's name.
         target: String,
@@ -98,20 +98,20 @@ impl OutboundError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::UnknownTarget { .. } | Self::NotConfigured => {
-                "calls go to servers under outbound.targets only, and callers may name those with `system: true`"
+                "add the server under outbound.targets; clients can use only targets with `system: true`"
             }
-            Self::Outside { .. } => "paths go below the target's url; `..` cannot leave it",
+            Self::Outside { .. } => "use a path below the target's url; `..` cannot escape it",
             Self::Forbidden { .. } => {
-                "where it is right that it lies in a private network, list that under the target's networks"
+                "if the target is meant to be in a private network, add that network to its networks"
             }
             Self::Open { .. } | Self::Unreachable { .. } | Self::Broken { .. } => {
-                "retry after the time in Retry-After; /v1/outbound on the admin door tells how the target is doing"
+                "retry after the time in Retry-After; /v1/outbound on the admin listener shows the target's status"
             }
             Self::Busy { .. } => {
                 "retry after the time in Retry-After, or raise the target's calls_max"
             }
             Self::Silent { .. } => "retry, or raise the target's timeout",
-            Self::TooLong { .. } => "ask for less, or raise the target's answer_bytes_max",
+            Self::TooLong { .. } => "request less data, or raise the target's answer_bytes_max",
         }
     }
 
@@ -200,12 +200,12 @@ impl TargetError {
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Token { .. } => "the file holds one line: the token that the server is shown",
+            Self::Token { .. } => "put the bearer token for that server in the file, on one line",
             Self::Secret { .. } => {
-                "the file holds one line: `whsec_` and what `openssl rand -base64 32` prints"
+                "put one line in the file: `whsec_` followed by the output of `openssl rand -base64 32`"
             }
             Self::Setup { .. } => {
-                "https needs the system's certificates (Debian: ca-certificates), or SSL_CERT_FILE"
+                "for https, install the system's CA certificates (Debian: ca-certificates), or set SSL_CERT_FILE"
             }
         }
     }

@@ -18,7 +18,7 @@ pub(super) struct Resolver {
 
 /// The name stands for addresses only that the target may not lie at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the name stands for no address that this target may lie at")]
+#[error("the host name resolves to no address that is allowed for this target")]
 pub(super) struct Forbidden;
 
 impl Resolver {

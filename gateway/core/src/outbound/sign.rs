@@ -64,11 +64,13 @@ impl Secrets {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let secrets: Option<Vec<hmac::Key>> = lines.map(secret).collect();
         let secrets = secrets.ok_or_else(|| {
-            "a line of it is not `whsec_` and 24 to 64 bytes in base64".to_owned()
+            "a line is not `whsec_` followed by 24 to 64 bytes in base64".to_owned()
         })?;
         match secrets.len() {
             1..=SECRETS_MAX => Ok(Self(secrets)),
-            count => Err(format!("it holds {count} secrets, not 1 to {SECRETS_MAX}")),
+            count => Err(format!(
+                "it contains {count} secrets, expected 1 to {SECRETS_MAX}"
+            )),
         }
     }
 

@@ -72,29 +72,29 @@ struct Inner {
     entropy: Entropy,
 }
 
-/// How a target has been doing since the node started.
+/// The status and counters of a target since the node started.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct TargetReport {
     /// Its name in the settings.
     #[schema(example = "vllm-0")]
     pub name: String,
-    /// Where calls to it begin.
+    /// Its base URL.
     #[schema(example = "http://10.0.0.7:8000/")]
     pub url: String,
-    /// `closed`: calls go through. `open`: it keeps failing and is left alone. `probing`: one call finds out whether it is back.
+    /// Circuit breaker state. `closed`: calls are sent. `open`: calls are refused after failures. `probing`: one trial call is sent.
     #[schema(value_type = String, example = "closed")]
     pub circuit: Circuit,
-    /// Milliseconds until somebody may ask again; 0 where that is now.
+    /// Milliseconds until the next call is allowed; 0 if it is allowed now.
     pub pause_ms: u64,
     /// Calls in progress.
     pub in_progress: usize,
-    /// Calls sent, repeats included.
+    /// Calls sent, including retries.
     pub calls: u64,
-    /// Of these, without an answer or with one of its own faults (5xx).
+    /// Calls that got no response or a 5xx status.
     pub failures: u64,
-    /// Calls sent again.
+    /// Retries.
     pub repeats: u64,
-    /// Calls not sent, because its circuit was open or as many were in progress as may be.
+    /// Calls not sent, because the circuit was open or the concurrency limit was reached.
     pub refused: u64,
     /// The code of its last failure.
     #[schema(example = "target_unreachable")]
@@ -204,7 +204,7 @@ impl Target {
         &self.inner.name
     }
 
-    /// Where calls to it begin.
+    /// Its base URL.
     #[must_use]
     pub fn url(&self) -> &str {
         self.inner.url.as_str()
@@ -381,7 +381,7 @@ impl Target {
     /// What the client's error means. Its words, which may hold addresses, go to the log.
     fn told(&self, error: &reqwest::Error) -> OutboundError {
         let target = self.inner.name.clone();
-        tracing::warn!(target_name = %target, reason = %with_causes(error), "a call failed");
+        tracing::warn!(target_name = %target, reason = %with_causes(error), "an outbound call failed");
         let mut cause = error.source();
         while let Some(inner) = cause {
             if inner.is::<Forbidden>() {
@@ -416,7 +416,7 @@ impl Target {
         if before != after {
             let name = &self.inner.name;
             let is_apart = self.apart.is_some();
-            tracing::warn!(target_name = %name, is_apart, circuit = after.name(), "a circuit changed");
+            tracing::warn!(target_name = %name, is_apart, circuit = after.name(), "circuit breaker changed state");
             if !is_apart {
                 self.show_circuit(after);
             }
@@ -574,7 +574,7 @@ fn token(path: &Path) -> Result<HeaderValue, String> {
     let mut header = header
         .ok()
         .filter(|_| plain)
-        .ok_or("it does not hold one token")?;
+        .ok_or("it does not contain exactly one token")?;
     header.set_sensitive(true);
     Ok(header)
 }

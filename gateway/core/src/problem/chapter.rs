@@ -186,7 +186,7 @@ impl Makers {
         let former = self.0.insert(name.clone(), maker);
         assert!(
             former.is_none(),
-            "calls of `{name}` could mean two functions that make problems: rename one"
+            "two functions that build problems are named `{name}`: rename one"
         );
     }
 }
@@ -449,7 +449,7 @@ fn the_chapter_on_errors_is_what_the_sources_say() {
     let silent: Vec<&String> = silent.map(|(code, _)| code).collect();
     assert!(
         silent.is_empty(),
-        "say in a hint what the caller can do about {silent:?}"
+        "add a hint that says what the caller can do about {silent:?}"
     );
     let (chapter, path) = (chapter(&kinds), root().join(CHAPTER));
     if std::env::var_os(WRITE).is_some() {

@@ -92,7 +92,7 @@ pub(crate) async fn serve(
         }
         Ok(stream) => speak(stream, peer, plan, activity, head_by).await,
         Err(error) => {
-            tracing::debug!(door = plan.name, %peer, %error, "no TLS with a client");
+            tracing::debug!(door = plan.name, %peer, %error, "TLS handshake with a client failed");
             metrics::counter!("ultrakv_tls_failed_total", "door" => plan.name).increment(1);
         }
     }

@@ -59,7 +59,7 @@ impl Refuser {
 fn answer(door: &str) -> String {
     let problem = Problem::unavailable(
         "connections_full",
-        format!("the {door} door has as many connections as it may, and none of them is idle"),
+        format!("the {door} listener is at its connection limit, and no connection is idle"),
     )
     .hint(
         "reuse connections, retry after the time in Retry-After, or raise limits.connections_max",

@@ -32,7 +32,7 @@ const HANDSHAKE: u8 = 22;
 #[derive(Debug, Error)]
 pub enum TlsError {
     /// A file cannot be read, or does not hold what it should.
-    #[error("{path} holds no {what}: {reason}", path = .path.display())]
+    #[error("cannot read a {what} from {path}: {reason}", path = .path.display())]
     File {
         /// The file.
         path: PathBuf,
@@ -66,10 +66,10 @@ impl TlsError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::File { .. } => {
-                "name PEM files that this user may read: the certificate with its chain, and its key"
+                "use PEM files that this user can read: the certificate with its chain, and its private key"
             }
             Self::Refused { .. } => {
-                "is this the key of this certificate, and is the certificate for a server?"
+                "check that the key matches the certificate, and that it is a server certificate"
             }
         }
     }
@@ -115,9 +115,9 @@ impl Tls {
 async fn refuse_plain(stream: &mut TcpStream) -> io::Result<()> {
     let problem = Problem::bad_request(
         "tls_expected",
-        "this door speaks HTTPS, and the request came in plain HTTP",
+        "this listener requires HTTPS, but the request was plain HTTP",
     )
-    .hint("begin the address with https://");
+    .hint("use an https:// URL");
     let body = serde_json::to_string(&problem.body(None))?;
     let length = body.len();
     let answer = format!(
@@ -149,11 +149,11 @@ fn server_config(settings: &TlsSettings) -> Result<ServerConfig, TlsError> {
             let mut roots = RootCertStore::empty();
             for authority in certificates(path)? {
                 let added = roots.add(authority);
-                added.map_err(|error| unreadable(path, "certificate of an authority", &error))?;
+                added.map_err(|error| unreadable(path, "CA certificate", &error))?;
             }
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
                 .build()
-                .map_err(|error| unreadable(path, "certificate of an authority", &error))?;
+                .map_err(|error| unreadable(path, "CA certificate", &error))?;
             builder.with_client_cert_verifier(verifier)
         }
     };
@@ -176,7 +176,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         .and_then(Iterator::collect::<Result<Vec<_>, pem::Error>>)
         .map_err(|error| unreadable(path, WHAT, &error))?;
     if found.is_empty() {
-        return Err(unreadable(path, WHAT, &"nothing in it is one"));
+        return Err(unreadable(path, WHAT, &"the file contains none"));
     }
     Ok(found)
 }

@@ -104,11 +104,11 @@ fn block_frame(item: &Item, key: &BlockKey, header: &BlockHeader) -> Vec<u8> {
 
 fn too_small(item: &Item, block_bytes: u64) -> Problem {
     let detail = format!(
-        "block {} has {block_bytes} bytes, and its buffer {}",
+        "block {} has {block_bytes} bytes, but its buffer has {}",
         item.index, item.length
     );
     Problem::bad_request("buffer_too_small", detail)
-        .hint("pass buffers as long as the blocks that were stored")
+        .hint("pass buffers at least as large as the stored blocks")
 }
 
 /// One window's part of the bytes that wait for sockets.

@@ -139,13 +139,16 @@ impl Request {
             parse_json(chain.options).map_err(|problem| invalid(problem.detail()))?;
         let salt = options.salt.as_deref();
         if !(1..=MODEL_BYTES_MAX).contains(&options.model.len()) {
-            return Err(invalid(&format!("model has 1 to {MODEL_BYTES_MAX} bytes")));
+            return Err(invalid(&format!(
+                "model must be 1 to {MODEL_BYTES_MAX} bytes"
+            )));
         }
         if salt.is_some_and(|salt| salt.len() > SALT_BYTES_MAX) {
-            return Err(invalid(&format!("salt has at most {SALT_BYTES_MAX} bytes")));
+            return Err(invalid(&format!(
+                "salt must be at most {SALT_BYTES_MAX} bytes"
+            )));
         }
-        let unsized_layout =
-            || invalid("the layout has a dimension of 0, or more bytes than can be counted");
+        let unsized_layout = || invalid("the layout has a dimension of 0, or its size overflows");
         let shape = options
             .layout
             .map(|layout| layout.shape().ok_or_else(unsized_layout));

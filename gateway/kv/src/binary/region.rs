@@ -61,7 +61,7 @@ impl OpenRegions {
         let size = Some(about.len()).filter(|size| (1..=REGION_BYTES_MAX).contains(size));
         let size = size.and_then(|size| usize::try_from(size).ok());
         let size =
-            size.ok_or_else(|| invalid(format!("a region has 1 to {REGION_BYTES_MAX} bytes")))?;
+            size.ok_or_else(|| invalid(format!("a region must be 1 to {REGION_BYTES_MAX} bytes")))?;
         // Pages that the node touches first are charged to it, not to the client.
         if about.blocks().saturating_mul(512) < about.len() {
             return Err(invalid("the memfd has holes; allocate all of it first"));
@@ -74,7 +74,7 @@ impl OpenRegions {
         open.retain(|_, region| region.strong_count() > 0);
         if open.len() >= NODE_REGIONS_MAX {
             return Err(Problem::busy(format!(
-                "this node has {NODE_REGIONS_MAX} regions, as many as it may"
+                "this node is at its limit of {NODE_REGIONS_MAX} regions"
             )));
         }
         let map = MmapOptions::new()
@@ -112,7 +112,7 @@ impl Regions {
         }
         if self.0.len() >= CONNECTION_REGIONS_MAX {
             return Err(invalid(format!(
-                "a connection has at most {CONNECTION_REGIONS_MAX} regions"
+                "a connection can have at most {CONNECTION_REGIONS_MAX} regions"
             )));
         }
         self.0.insert(number, open.open(file.into())?);

@@ -73,7 +73,7 @@ impl Session {
     async fn read_head(&mut self) -> Result<(Kind, usize), Problem> {
         let (kind, length) = parse_head(self.socket.read_array().await?).map_err(malformed)?;
         if (kind == Kind::Hello) == self.credential.is_some() {
-            return Err(malformed("HELLO comes first, and only once"));
+            return Err(malformed("HELLO must be sent first, and only once"));
         }
         Ok((kind, length))
     }

@@ -35,11 +35,11 @@ impl Session {
             self.regions.range(item)?;
             if let Some(bytes) = request.block_bytes.filter(|bytes| *bytes != item.length) {
                 let detail = format!(
-                    "block {} has {} bytes, and its layout {bytes}",
+                    "block {} has {} bytes, but its layout requires {bytes}",
                     item.index, item.length
                 );
                 return Err(Problem::bad_request("layout_mismatch", detail)
-                    .hint("declare the layout that the blocks have, or none"));
+                    .hint("declare the blocks' actual layout, or none"));
             }
         }
         let mut outcomes = Vec::with_capacity(request.items.len());

@@ -34,30 +34,30 @@ pub(super) struct PutBatchParams {
     ttl_ms: Option<u64>,
 }
 
-/// What became of one offered block.
+/// The result for one block.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct PutResult {
-    /// Whether the name can be read now.
+    /// Whether the block can be read now.
     stored: bool,
-    /// What became of the offer, when it was not refused.
+    /// The outcome, unless the block was refused.
     outcome: Option<PutOutcome>,
-    /// The stable code of the refusal.
+    /// The error code, if the block was refused.
     #[schema(example = "no_room")]
     code: Option<String>,
-    /// What was wrong.
+    /// The error message, if the block was refused.
     detail: Option<String>,
 }
 
-/// What became of each offered block, in order.
+/// The results for all blocks, in order.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct PutBlocksAnswer {
-    /// How many of the names can be read now.
+    /// How many of the blocks can be read now.
     stored: usize,
     /// One result for each frame.
     results: Vec<PutResult>,
 }
 
-/// The blocks of these names, as frames in the order of the keys.
+/// Reads blocks by name, as frames in the order of the keys.
 ///
 /// Each frame is `status u8 (1 found, 0 missing) · 0 u8 · 0 u16 · tokens u32 · length u64 · checksum u64 · payload`, numbers
 /// little-endian, the checksum XXH3-64 of the payload.
@@ -65,7 +65,7 @@ pub(super) struct PutBlocksAnswer {
     post,
     path = "/v1/kv/get",
     tag = "blocks",
-    params(("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service.")),
+    params(("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service.")),
     request_body = KeysBody,
     responses((status = 200, description = "One frame for each key.", content_type = "application/vnd.ultrakv.blocks",
         body = Vec<u8>)),
@@ -112,31 +112,31 @@ fn check_distinct(keys: &[String]) -> Result<(), Problem> {
     match keys.iter().position(|key| !seen.insert(key)) {
         None => Ok(()),
         Some(index) => {
-            let told = format!("keys[{index}] stands in this batch already");
+            let told = format!("keys[{index}] is a duplicate in this batch");
             Err(Problem::bad_request("batch_repeats", told)
-                .hint("ask for each block once")
+                .hint("request each block once")
                 .param("keys"))
         }
     }
 }
 
-/// Stores blocks that come as frames.
+/// Stores blocks that are sent as frames.
 ///
 /// Each frame is `flags u16 · name u16 · parent u16 · 0 u16 · tokens u32 · depth u32 · length u64 · checksum u64 · name · parent ·
-/// payload`, numbers little-endian; flag 1 says that the checksum (XXH3-64 of the payload) counts, flag 2 that there is a parent.
-/// `depth` is how many blocks come before this one in its chain, 0 where that is not known.
+/// payload`, numbers little-endian; flag 1 marks a checksum (XXH3-64 of the payload) to verify, flag 2 a parent.
+/// `depth` is the number of blocks before this one in its chain, or 0 if unknown.
 /// Blocks are stored in order, so a parent may come in the same body. A body above 4 MiB is stored as it arrives: the blocks
-/// before a malformed frame stay.
+/// before a malformed frame remain stored.
 #[utoipa::path(
     post,
     path = "/v1/kv/put",
     tag = "blocks",
     params(
-        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service."),
-        ("ack" = inline(Option<AckWish>), Query, description = "When each block counts as stored: `one` (default) as soon as one node \
-            has it, `all` when every wanted copy was tried, `committed` when the cluster has agreed on where it is."),
-        ("pin" = inline(Option<PinWish>), Query, description = "`soft`: all of them are among the last to be evicted."),
-        ("ttl_ms" = Option<u64>, Query, description = "All of them are dropped after this time."),
+        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
+        ("ack" = inline(Option<AckWish>), Query, description = "When a block counts as stored: `one` (default) once one node has it, `all` once every copy was attempted, \
+            `committed` once its location is committed to the cluster's directory."),
+        ("pin" = inline(Option<PinWish>), Query, description = "`soft`: the blocks are among the last to be evicted."),
+        ("ttl_ms" = Option<u64>, Query, description = "TTL of all the blocks."),
     ),
     request_body(content = Vec<u8>, content_type = "application/vnd.ultrakv.blocks", description = "At most 1 024 frames."),
     responses((status = 200, description = "One result for each frame.", body = PutBlocksAnswer)),
@@ -151,7 +151,7 @@ pub(super) async fn put_blocks(
     let content_type = request.headers().get(header::CONTENT_TYPE);
     if content_type.map(HeaderValue::as_bytes) != Some(FRAMES.as_bytes()) {
         discard(request.into_body());
-        let told = "this route reads a body of frames";
+        let told = "this route requires a body of frames";
         return Err(
             Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_frames", told)
                 .hint(format!("send the header content-type: {FRAMES}")),

@@ -18,54 +18,54 @@ use super::{addresses, check_batch};
 use crate::KvState;
 use crate::name::Scope;
 
-/// The question.
+/// The blocks to look up.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ExistsBody {
     /// Names of blocks in the order of their chain, 1 to 1 024.
     #[schema(min_items = 1, max_items = 1024, example = json!(["layer-0/block-7", "layer-0/block-8"]))]
     keys: Vec<String>,
-    /// Keeps the leading run from being evicted for this long, wherever it is; at most the node's longest lease. Without it the
-    /// answer is a hint where blocks are on other nodes.
+    /// Protects the cached prefix from eviction for this long, on any node; at most `cache.lease_ms_max`. Without a lease,
+    /// the result for blocks on other nodes is only a hint.
     #[schema(example = 5000)]
     lease_ms: Option<u32>,
 }
 
-/// The answer.
+/// The result of a lookup.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct ExistsAnswer {
     /// For each key, whether its block is cached on some node.
     present: Vec<bool>,
-    /// How many keys from the first on are cached without a gap.
+    /// The number of leading keys that are cached without a gap.
     prefix_blocks: usize,
-    /// The lease over those blocks, when one was asked for and there are any.
+    /// The lease on that prefix, if one was requested and the prefix is not empty.
     lease: Option<LeaseAnswer>,
 }
 
-/// A lease that was given.
+/// A granted lease.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct LeaseAnswer {
-    /// Ends the lease early: `DELETE /v1/kv/leases/{id}`. Blocks on other nodes stay until the time is up.
+    /// For `DELETE /v1/kv/leases/{id}`, which releases it early. Blocks on other nodes stay leased until it expires.
     id: String,
-    /// When it ends by itself.
+    /// Milliseconds until it expires.
     expires_in_ms: u32,
 }
 
-/// The answer to an ended lease.
+/// The result of releasing a lease.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct ReleaseAnswer {
-    /// Whether there was such a lease.
+    /// Whether the lease existed.
     released: bool,
 }
 
-/// Which of these blocks are cached, and how long the leading run is.
+/// Checks which blocks are cached, and the length of the cached prefix.
 #[utoipa::path(
     post,
     path = "/v1/kv/exists",
     tag = "blocks",
-    params(("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service.")),
+    params(("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service.")),
     request_body = ExistsBody,
-    responses((status = 200, description = "One truth value for each key.", body = ExistsAnswer)),
+    responses((status = 200, description = "One boolean for each key.", body = ExistsAnswer)),
 )]
 pub(super) async fn exists(
     State(state): State<KvState>,
@@ -80,9 +80,9 @@ pub(super) async fn exists(
         .lease_ms
         .is_some_and(|lease_ms| lease_ms == 0 || lease_ms > lease_ms_max)
     {
-        let told = format!("a lease lasts 1 to {lease_ms_max} ms");
+        let told = format!("a lease must last 1 to {lease_ms_max} ms");
         return Err(Problem::bad_request("lease_invalid", told)
-            .hint("ask for a shorter lease, or raise cache.lease_ms_max")
+            .hint("request a shorter lease, or raise cache.lease_ms_max")
             .param("lease_ms"));
     }
     let addresses = addresses(&domain, &body.keys);
@@ -112,13 +112,13 @@ pub(super) async fn exists(
     }))
 }
 
-/// Ends a lease before its time.
+/// Releases a lease early.
 #[utoipa::path(
     delete,
     path = "/v1/kv/leases/{id}",
     tag = "blocks",
-    params(("id" = String, Path, description = "The lease's id, as `exists` gave it.")),
-    responses((status = 200, description = "The lease has ended, now or before.", body = ReleaseAnswer)),
+    params(("id" = String, Path, description = "The lease id that `exists` returned.")),
+    responses((status = 200, description = "The lease was released, or had already ended.", body = ReleaseAnswer)),
 )]
 pub(super) async fn release(
     State(state): State<KvState>,

@@ -52,7 +52,7 @@ pub(crate) enum FrameError {
         frame: usize,
     },
     /// A bit that has no meaning yet is set.
-    #[error("frame {frame} sets bits that have no meaning")]
+    #[error("frame {frame} sets reserved bits")]
     Reserved {
         /// The frame, from 0.
         frame: usize,

@@ -14,36 +14,36 @@ use crate::KvState;
 use crate::NEXT_USE_MS_MAX;
 use crate::name::Scope;
 
-/// What is said of some blocks.
+/// A hint for a chain of blocks.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct HintsBody {
     /// Names of blocks in the order of their chain, 1 to 1 024.
     #[schema(min_items = 1, max_items = 1024, example = json!(["layer-0/block-7", "layer-0/block-8"]))]
     keys: Vec<String>,
-    /// They will be used again in about so many milliseconds.
+    /// The blocks will be used again in about this many milliseconds.
     #[schema(minimum = 1, maximum = 600_000, example = 5000)]
     next_use_ms: u32,
 }
 
-/// What became of it.
+/// The result of a hint.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct HintsAnswer {
-    /// Whether every node that may have the blocks has heard of it.
+    /// Whether every node that may hold the blocks received the hint.
     heard: bool,
 }
 
-/// Says when blocks will be used again.
+/// Hints when blocks will be used again.
 ///
-/// Of a chain the last block that is cached is remembered as expected, and what leads to it stays with it. Policies that only look back
-/// leave hints aside. A use makes a hint come true; one that does not lapses a little after its time.
+/// The hint is attached to the last cached block of the chain, which also keeps the blocks before it. Policies that use only past
+/// accesses ignore hints. A hint ends when the block is used, or expires shortly after the predicted time.
 #[utoipa::path(
     post,
     path = "/v1/kv/hints",
     tag = "blocks",
-    params(("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service.")),
+    params(("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service.")),
     request_body = HintsBody,
-    responses((status = 200, description = "It was heard.", body = HintsAnswer)),
+    responses((status = 200, description = "The hint was received.", body = HintsAnswer)),
 )]
 pub(super) async fn hints(
     State(state): State<KvState>,
@@ -68,9 +68,9 @@ pub(super) async fn hints(
 pub(crate) fn next_use(ms: Option<u32>) -> Result<Option<u64>, Problem> {
     match ms {
         Some(ms) if ms == 0 || ms > NEXT_USE_MS_MAX => {
-            let told = format!("a next use lies 1 to {NEXT_USE_MS_MAX} ms ahead");
+            let told = format!("the next use must be 1 to {NEXT_USE_MS_MAX} ms ahead");
             Err(Problem::bad_request("next_use_invalid", told)
-                .hint("say nothing of uses that are further off")
+                .hint("omit the hint for later uses")
                 .param("next_use_ms"))
         }
         ms => Ok(ms.map(u64::from)),

@@ -108,7 +108,7 @@ impl<B> Held<B> {
     fn hold(&mut self, name: LeaseName, lease: Lease<B>) -> Result<(), Problem> {
         let blocks = self.blocks.saturating_add(lease.blocks.len());
         if self.leases.len() >= LEASES_MAX || blocks > LEASED_BLOCKS_MAX {
-            return Err(Problem::busy("as many blocks are on lease as may be"));
+            return Err(Problem::busy("too many leases or leased blocks"));
         }
         self.blocks = blocks;
         self.leases.insert(name, lease);

@@ -61,7 +61,7 @@ struct KeysBody {
 fn check_batch(keys: &[String]) -> Result<(), Problem> {
     if keys.is_empty() || keys.len() > BATCH_BLOCKS_MAX {
         let told = format!(
-            "a batch has 1 to {BATCH_BLOCKS_MAX} keys, this one has {}",
+            "a batch must have 1 to {BATCH_BLOCKS_MAX} keys, this one has {}",
             keys.len()
         );
         return Err(Problem::bad_request("batch_size", told)

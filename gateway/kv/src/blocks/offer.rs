@@ -121,7 +121,7 @@ pub(super) fn length_max(state: &KvState) -> u64 {
 pub(crate) fn check_block(length: u64, tokens: u32, length_max: u64) -> Result<(), Problem> {
     if length == 0 {
         return Err(
-            Problem::bad_request("block_empty", "a block has at least one byte")
+            Problem::bad_request("block_empty", "a block must have at least one byte")
                 .hint("send the block's bytes as the body"),
         );
     }
@@ -129,9 +129,9 @@ pub(crate) fn check_block(length: u64, tokens: u32, length_max: u64) -> Result<(
         return Err(too_large("block_too_large", length, length_max));
     }
     if tokens > TOKENS_MAX {
-        let told = format!("a block covers at most {TOKENS_MAX} tokens");
+        let told = format!("a block can cover at most {TOKENS_MAX} tokens");
         return Err(Problem::bad_request("tokens_invalid", told)
-            .hint("send the number of tokens of this one block")
+            .hint("send the token count of this block only")
             .param("tokens"));
     }
     Ok(())
@@ -141,10 +141,10 @@ pub(crate) fn check_block(length: u64, tokens: u32, length_max: u64) -> Result<(
 pub(super) fn too_large(code: &'static str, length: u64, length_max: u64) -> Problem {
     let detail = format!("the block has {length} bytes, and the limit is {length_max}");
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, code, detail)
-        .hint("a block has at most 256 MiB and a quarter of cache.bytes_max: store smaller blocks, or raise the budget")
+        .hint("a block is limited to 256 MiB and to a quarter of cache.bytes_max: store smaller blocks, or raise the budget")
 }
 
-/// How firmly a client may pin. Hard pins are an operator's.
+/// The pin that a client can request. Only operators can set hard pins.
 #[derive(Debug, Clone, Copy, Default, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum PinWish {
@@ -162,16 +162,16 @@ impl From<PinWish> for Pin {
     }
 }
 
-/// When a client wants the answer to what it stores.
+/// When a write is acknowledged.
 #[derive(Debug, Clone, Copy, Default, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum AckWish {
     /// As soon as one node has the block; further copies follow.
     #[default]
     One,
-    /// When every wanted copy was tried; the answer's `copies` says how many there are.
+    /// When every copy was attempted; `copies` in the response counts those that exist.
     All,
-    /// When one node has it and the cluster has agreed on where it is, so that every node finds it.
+    /// When one node has it and its location is committed to the cluster's directory, so that every node finds it.
     Committed,
 }
 
@@ -185,26 +185,26 @@ impl From<AckWish> for Ack {
     }
 }
 
-/// What became of a block that was offered.
+/// The outcome of storing a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum PutOutcome {
     /// It is stored and can be read.
     Stored,
-    /// The name was taken already; what is stored stays.
+    /// A block with this name already exists and is unchanged.
     Known,
-    /// The cache chose not to take it; nothing is wrong with it.
+    /// The admission policy declined the block; this is not an error.
     NotAdmitted,
 }
 
-/// The answer to a stored block.
+/// The result of storing a block.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct PutAnswer {
-    /// Whether the name can be read now.
+    /// Whether the block can be read now.
     pub(super) stored: bool,
-    /// What became of the offer.
+    /// The outcome.
     pub(super) outcome: PutOutcome,
-    /// Nodes known to hold the block when this was answered, when this request stored it: with `ack=all`, all of them.
+    /// If this request stored the block, the number of nodes known to hold it so far; with `ack=all`, the final number.
     pub(super) copies: Option<u32>,
 }
 

@@ -31,7 +31,7 @@ pub(crate) async fn verify(
         metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
         tracing::error!(
             ?key,
-            "a block's checksum does not hold; it is treated as missing"
+            "block checksum mismatch; treating the block as missing"
         );
     }
     is_intact

@@ -44,16 +44,16 @@ pub(super) struct PutParams {
     ack: Option<AckWish>,
 }
 
-/// The answer to a removal.
+/// The result of deleting a block.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct DeleteAnswer {
-    /// Whether there was such a block.
+    /// Whether the block existed.
     removed: bool,
 }
 
-/// A block's bytes.
+/// Reads a block.
 ///
-/// One range of bytes may be asked for with `range`; the checksum is always that of the whole block.
+/// The `range` header can request one byte range; the checksum always covers the whole block.
 #[utoipa::path(
     get,
     path = "/v1/kv/blocks/{key}",
@@ -61,7 +61,7 @@ pub(super) struct DeleteAnswer {
     params(
         ("key" = String, Path, description = "The block's name: 1 to 512 bytes of UTF-8, percent-encoded."),
         ("range" = Option<String>, Header, description = "One range of bytes."),
-        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service."),
+        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
     ),
     responses(
         (status = 200, description = "The whole block.", content_type = "application/octet-stream", body = Vec<u8>,
@@ -69,10 +69,10 @@ pub(super) struct DeleteAnswer {
                 ("x-ultrakv-tokens" = u32, description = "Tokens the block covers."),
                 ("x-ultrakv-checksum" = String, description = "XXH3-64 of the whole block, 16 hexadecimal digits."),
             )),
-        (status = 206, description = "The asked part of it.", content_type = "application/octet-stream", body = Vec<u8>),
+        (status = 206, description = "The requested range.", content_type = "application/octet-stream", body = Vec<u8>),
         (status = 404, description = "No such block: a miss.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 416, description = "The block does not have the asked bytes.", content_type = "application/problem+json",
+        (status = 416, description = "The range is outside the block.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]
@@ -121,7 +121,7 @@ fn answer_block(
                 "range_unsatisfiable",
                 told,
             )
-            .hint("ask for bytes that the block has")
+            .hint("request a range inside the block")
             .header(
                 header::CONTENT_RANGE,
                 size.unwrap_or(HeaderValue::from_static("bytes */*")),
@@ -159,7 +159,7 @@ fn answer_block(
 
 /// Stores a block under a name.
 ///
-/// The first to store a name decides what it holds: storing it again changes nothing and answers `known`.
+/// The first write of a name wins: storing it again changes nothing and returns `known`.
 #[utoipa::path(
     put,
     path = "/v1/kv/blocks/{key}",
@@ -168,27 +168,27 @@ fn answer_block(
         ("key" = String, Path, description = "The block's name: 1 to 512 bytes of UTF-8, percent-encoded."),
         ("x-ultrakv-checksum" = Option<String>, Header,
             description = "XXH3-64 of the body, 16 hexadecimal digits; verified when sent."),
-        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service."),
+        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
         ("tokens" = Option<u32>, Query, maximum = 1_048_576,
             description = "Tokens the block covers, counted against the token budget; the node's block size when absent."),
         ("parent" = Option<String>, Query,
-            description = "The name of the block before this one in its chain, so that chains are evicted from their ends."),
+            description = "The name of the previous block in the chain, so that chains are evicted from their ends."),
         ("depth" = Option<u32>, Query,
-            description = "Blocks before this one in its chain: deeper ones cost more to compute again. 0 when absent."),
+            description = "Number of blocks before this one in its chain; deeper blocks cost more to recompute. Default: 0."),
         ("pin" = inline(Option<PinWish>), Query, description = "`soft`: among the last to be evicted."),
-        ("ttl_ms" = Option<u64>, Query, description = "The block is dropped after this time."),
+        ("ttl_ms" = Option<u64>, Query, description = "TTL of the block."),
         ("next_use_ms" = Option<u32>, Query, minimum = 1, maximum = 600_000,
-            description = "The block will be used in about so many milliseconds: a hint for what to keep."),
-        ("ack" = inline(Option<AckWish>), Query, description = "When to answer: `one` (default) as soon as one node has the block, \
-            `all` when every wanted copy was tried, `committed` when the cluster has agreed on where it is, so that every node finds it."),
+            description = "Eviction hint: the block will be used again in about this many milliseconds."),
+        ("ack" = inline(Option<AckWish>), Query, description = "When to respond: `one` (default) once one node has the block, `all` once every copy was attempted, `committed` \
+            once its location is committed to the cluster's directory, so that every node finds it."),
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The block's bytes, at least one."),
     responses(
         (status = 201, description = "Stored by this request.", body = PutAnswer),
         (status = 200, description = "Not stored by this request; `outcome` says why.", body = PutAnswer),
-        (status = 409, description = "It took so long that its room went to others.", content_type = "application/problem+json",
+        (status = 409, description = "The upload took so long that its memory reservation expired.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 507, description = "No room: everything else is leased or pinned.",
+        (status = 507, description = "The cache is full: all other blocks are leased or pinned.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]
@@ -241,16 +241,16 @@ pub(super) async fn put_block(
     Ok((status, axum::Json(answer)).into_response())
 }
 
-/// Drops a block. Readers that have it on lease keep it until they are done.
+/// Deletes a block. Readers that hold a lease on it can finish reading.
 #[utoipa::path(
     delete,
     path = "/v1/kv/blocks/{key}",
     tag = "blocks",
     params(
         ("key" = String, Path, description = "The block's name: 1 to 512 bytes of UTF-8, percent-encoded."),
-        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates names inside the service."),
+        ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
     ),
-    responses((status = 200, description = "It is gone, whether or not it was there.", body = DeleteAnswer)),
+    responses((status = 200, description = "Deleted, or it did not exist.", body = DeleteAnswer)),
 )]
 pub(super) async fn delete_block(
     State(state): State<KvState>,
@@ -280,7 +280,7 @@ fn parse_checksum(value: &HeaderValue) -> Result<u64, Problem> {
 }
 
 fn block_missing() -> Problem {
-    Problem::not_found("block_missing", "no block of that name is cached")
-        .hint("a miss is normal: compute the block, and store it for the next time")
+    Problem::not_found("block_missing", "no block with that name is cached")
+        .hint("a miss is normal: compute the block and store it")
         .documented_as("E002")
 }

@@ -12,7 +12,7 @@ pub(super) const LAYOUT: &[&str] = &[
     "zone",
     "state",
     "owned",
-    "wanted",
+    "target",
     "quota",
     "followed",
     "unsettled",
@@ -39,7 +39,11 @@ pub(super) fn layout(layout: &LayoutReport) -> Vec<Vec<String>> {
 }
 
 fn part(node: &NodeLayout, this: NodeId) -> Vec<String> {
-    let mark = if node.node_id == this { " (asked)" } else { "" };
+    let mark = if node.node_id == this {
+        " (queried)"
+    } else {
+        ""
+    };
     let slots = |count: u32| format::count(u64::from(count));
     vec![
         format!("{}{mark}", node.name),
@@ -118,7 +122,7 @@ fn throttle(job: &JobReport) -> String {
 pub(super) fn status(status: &Value) -> Vec<Vec<String>> {
     let text = |path: &str| status.pointer(path).map_or_else(|| "-".to_owned(), plain);
     let quorum = format!(
-        "{} of {} voters answer, {} needed",
+        "{} of {} voters reachable, {} needed",
         text("/quorum/reachable"),
         text("/quorum/voters"),
         text("/quorum/needed")
@@ -204,7 +208,7 @@ mod tests {
         let rows = layout(&report);
         assert!(rows.iter().all(|row| row.len() == LAYOUT.len()));
         assert_eq!(rows[0][0], "node-1");
-        assert_eq!(rows[1][0], "node-2 (asked)");
+        assert_eq!(rows[1][0], "node-2 (queried)");
         assert_eq!(
             rows[0][2..],
             ["-", "draining", "16 384", "8 192", "8 192", "0", "1"]
@@ -266,7 +270,7 @@ mod tests {
         });
         let rows = status(&known);
         assert_eq!(rows[0][1], "one (07)");
-        assert_eq!(rows[3][1], "2 of 3 voters answer, 2 needed");
+        assert_eq!(rows[3][1], "2 of 3 voters reachable, 2 needed");
         assert_eq!(
             members(&known),
             [["one", "07", "voter", "up", "1.2.3", "2", "1.0 KiB"]]

@@ -48,9 +48,8 @@ pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
 fn print(from: &str, plan: &Plan) -> Result<(), Failure> {
     let shape = plan.shape;
     output::data(&format!(
-        "{from}: {} layers, {} heads of keys and values, {} numbers each, {}\n\
-         {} a token: 2 x {} x {} x {} x {} bytes; {} a block, stored raw\n\
-         strategy {} (policy {})\n",
+        "{from}: {} layers, {} K/V heads of size {}, {}\n{} per token: 2 x {} x {} x {} x {} bytes; {} per block, stored \
+         raw\nstrategy {} (policy {})\n",
         shape.layers,
         shape.kv_heads,
         shape.head_size,
@@ -79,8 +78,8 @@ fn print(from: &str, plan: &Plan) -> Result<(), Failure> {
         .collect();
     output::print_figures(&["max_tokens", "blocks", "memory", ""], &rows)?;
     let binds = match plan.binds {
-        Binds::Bytes => "bytes bind first".to_owned(),
-        Binds::Tokens => "tokens bind first".to_owned(),
+        Binds::Bytes => "the byte limit is reached first".to_owned(),
+        Binds::Tokens => "the token limit is reached first".to_owned(),
     };
     output::data(&format!(
         "\nbudget {}, enough for {} tokens; {binds}",

@@ -72,7 +72,7 @@ pub(super) fn find(arguments: &PlanArguments, loaded: &Loaded) -> Result<Found, 
             .unwrap_or(base.head_size),
     };
     if shape != base {
-        from.push_str(", as typed");
+        from.push_str(", with overrides");
     }
     Ok(Found { shape, from })
 }
@@ -100,7 +100,7 @@ fn of_folder(folder: &Path) -> Result<Found, Failure> {
         .and_then(|file| file.take(CONFIG_BYTES_MAX).read_to_string(&mut text))
         .map_err(|error| {
             Failure::new(Status::Failed, format!("{shown}: cannot be read: {error}"))
-                .hint("name a model folder in the Hugging Face layout")
+                .hint("give a model directory in the Hugging Face layout")
         })?;
     of_config(&text, shown)
 }

@@ -114,9 +114,12 @@ impl Asker {
         let request = self.http.request(method, url).timeout(ENTRY_WITHIN);
         let lost = |error: &reqwest::Error| Unanswered {
             code: String::new(),
-            told: Failure::caused(&format!("asking {} for {name}", self.name), error)
-                .message
-                .unwrap_or_default(),
+            told: Failure::caused(
+                &format!("sending {} a request for {name}", self.name),
+                error,
+            )
+            .message
+            .unwrap_or_default(),
         };
         let answer = request.body(value.to_owned()).send().await;
         let answer = answer.map_err(|error| lost(&error))?;
@@ -130,7 +133,7 @@ impl Asker {
                 let code = problem.get("code").and_then(Value::as_str);
                 Err(Unanswered {
                     code: code.unwrap_or_default().to_owned(),
-                    told: format!("{} answered {status} for {name}: {text}", self.name),
+                    told: format!("{} returned {status} for {name}: {text}", self.name),
                 })
             }
         }
@@ -156,7 +159,7 @@ impl Asker {
         let mut first_token = None;
         loop {
             let Some(event) = next_event(&mut events, &mut buffer).await? else {
-                return Err(odd("the stream ended without an answer"));
+                return Err(odd("the stream ended without a result"));
             };
             let elapsed = stopwatch.elapsed();
             let first_token = *first_token.get_or_insert(elapsed);
@@ -172,7 +175,7 @@ impl Asker {
                 });
             }
             if parsed.get("code").is_some() {
-                return Err(odd(&format!("the node answered with a problem: {event}")));
+                return Err(odd(&format!("the node returned an error: {event}")));
             }
         }
     }
@@ -212,7 +215,8 @@ impl Asker {
     async fn get_at(&self, door: &str, path: &str) -> Result<Value, Failure> {
         let url = format!("{door}{path}");
         let answer = self.http.get(url).timeout(ANSWER_WITHIN).send().await;
-        let answer = answer.map_err(|error| Failure::caused(&format!("asking {path}"), &error))?;
+        let answer =
+            answer.map_err(|error| Failure::caused(&format!("requesting {path}"), &error))?;
         answer
             .json()
             .await
@@ -240,13 +244,14 @@ impl Asker {
             }
         }
         let answer = request.json(body).send().await;
-        let answer = answer.map_err(|error| Failure::caused(&format!("asking {path}"), &error))?;
+        let answer =
+            answer.map_err(|error| Failure::caused(&format!("requesting {path}"), &error))?;
         let status = answer.status();
         if status.is_success() {
             return Ok(answer);
         }
         let text = answer.text().await.unwrap_or_default();
-        Err(odd(&format!("{path} answered {status}: {text}")))
+        Err(odd(&format!("{path} returned {status}: {text}")))
     }
 }
 

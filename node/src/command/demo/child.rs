@@ -95,7 +95,7 @@ impl DemoNode {
         } = place;
         let file = |ending: &str| folder.join(format!("{name}.{ending}"));
         let (announce, log) = (file("json"), file("log"));
-        let cannot = |error: std::io::Error| Failure::caused("starting a node of the demo", &error);
+        let cannot = |error: std::io::Error| Failure::caused("starting a demo node", &error);
         let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
         command
             .args(["start", "--stop-with-stdin"])
@@ -160,13 +160,13 @@ impl DemoNode {
         let deadline = self.clock.deadline(READY_WITHIN);
         loop {
             let read = Announcement::read(&self.announce)
-                .map_err(|error| Failure::caused("reading what a node announced", &error))?;
+                .map_err(|error| Failure::caused("reading a node's announce file", &error))?;
             if let Some(announced) = read {
                 self.announced = announced;
                 return Ok(());
             }
             if let Some(status) = self.ended() {
-                return Err(self.failure(&format!("ended before it was ready ({status})")));
+                return Err(self.failure(&format!("exited before it was ready ({status})")));
             }
             if deadline.passed(self.clock.now()) {
                 let limit = humantime::format_duration(READY_WITHIN);
@@ -185,7 +185,7 @@ impl DemoNode {
     /// Where other nodes reach it, once it is ready.
     pub(super) fn seed(&self) -> Result<SocketAddr, Failure> {
         let told = self.announced.cluster;
-        told.ok_or_else(|| self.failure("announced no address for other nodes"))
+        told.ok_or_else(|| self.failure("announced no cluster address"))
     }
 
     /// How the process ended, if it did.
@@ -229,7 +229,7 @@ impl DemoNode {
             }
             if deadline.passed(self.clock.now()) {
                 let limit = humantime::format_duration(STOP_WITHIN);
-                return Err(self.failure(&format!("did not stop within {limit} and is killed")));
+                return Err(self.failure(&format!("did not stop within {limit} and was killed")));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         };

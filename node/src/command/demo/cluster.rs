@@ -77,13 +77,16 @@ impl Folder {
                 Ok(()) => return Ok(Self(path)),
                 Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
                 Err(error) => {
-                    let message = format!("{}: cannot be made: {error}", path.display());
+                    let message = format!("{}: cannot be created: {error}", path.display());
                     return Err(Failure::new(Status::Failed, message));
                 }
             }
         }
-        let message = format!("{}: is full of folders of earlier demos", base.display());
-        Err(Failure::new(Status::Failed, message).hint("remove its ultrakv-demo-* folders"))
+        let message = format!(
+            "{}: has too many directories from earlier demos",
+            base.display()
+        );
+        Err(Failure::new(Status::Failed, message).hint("remove its ultrakv-demo-* directories"))
     }
 }
 
@@ -92,7 +95,7 @@ impl DemoCluster {
     pub(super) fn new(clock: &Clock, model: Option<&Path>) -> Result<Self, Failure> {
         let folder = Folder::make()?;
         let name = ClusterName::parse(NAME)
-            .ok_or_else(|| Failure::new(Status::Failed, "the demo's cluster has no name"))?;
+            .ok_or_else(|| Failure::new(Status::Failed, "the demo's cluster name is invalid"))?;
         certs::make_authority(&folder.0.join("ca"), name, false, clock.unix())?;
         Ok(Self {
             nodes: Vec::new(),
@@ -200,7 +203,7 @@ impl DemoCluster {
     pub(super) async fn settled(&self) -> Result<LayoutReport, Failure> {
         let running = self.nodes.iter().filter(|node| !node.killed).count();
         let asked = self.nodes.iter().find(|node| !node.killed);
-        let asked = asked.ok_or_else(|| Failure::new(Status::Failed, "no node runs"))?;
+        let asked = asked.ok_or_else(|| Failure::new(Status::Failed, "no node is running"))?;
         let asker = Asker::new(&asked.name, &asked.announced, &self.clock)?;
         let mut wait = SETTLES.begin(self.clock.now());
         loop {
@@ -224,7 +227,7 @@ impl DemoCluster {
             }
             if let Some(status) = node.ended() {
                 let told = failure.message.as_deref().unwrap_or("the demo failed");
-                let shown = node.failure(&format!("ended by itself ({status})"));
+                let shown = node.failure(&format!("exited unexpectedly ({status})"));
                 let shown = shown.message.unwrap_or_default();
                 return Failure {
                     message: Some(format!("{told}\n{shown}")),
@@ -240,7 +243,7 @@ impl DemoCluster {
         loop {
             for node in self.nodes.iter_mut().filter(|node| !node.killed) {
                 if let Some(status) = node.ended() {
-                    return node.failure(&format!("ended by itself ({status})"));
+                    return node.failure(&format!("exited unexpectedly ({status})"));
                 }
             }
             tokio::time::sleep(LOOK_EVERY).await;

@@ -163,7 +163,7 @@ impl Held {
             None if value.is_empty() => Ok(()),
             None => Err(Amiss::Wrong(format!("the entry {name} is lost"))),
             Some(found) => Err(Amiss::Wrong(format!(
-                "the entry {name} is {found:?}, and {value:?} was written"
+                "the entry {name} is {found:?}, but {value:?} was written"
             ))),
         }
     }

@@ -147,7 +147,7 @@ impl Outcome {
             self.answers_equal += 1;
         } else {
             self.wrong.add(format!(
-                "{what}: the answer differs with and without the cache: {cold:?}, {warm:?}"
+                "{what}: the response differs with and without the cache: {cold:?}, {warm:?}"
             ));
         }
     }
@@ -158,7 +158,7 @@ impl Outcome {
         all.extend(self.failed.told.iter().cloned());
         let questions = self.warm.len();
         if self.warm.is_empty() || self.stored.len() < questions {
-            all.push("hardly anything was asked".to_owned());
+            all.push("too few requests were sent".to_owned());
         }
         for (at, door) in self.doors.iter().enumerate().skip(1) {
             if door.hits == 0 {
@@ -172,7 +172,7 @@ impl Outcome {
                     questions, hits, ..
                 } = window;
                 all.push(format!(
-                    "{when} the kill only {hits} of {questions} questions reused the beginning"
+                    "{when} the kill only {hits} of {questions} prompts reused the prefix"
                 ));
             }
         }

@@ -116,25 +116,25 @@ impl Report {
         let row = |label: &str, value: String| vec![label.to_owned(), value];
         vec![
             row("prompts", format::count(self.requests)),
-            row("answered from store", format::count(self.response_hits)),
-            row("prefix reused", format::count(self.prefix_hits)),
+            row("response cache hits", format::count(self.response_hits)),
+            row("prefix hits", format::count(self.prefix_hits)),
             row("tokens reused", format::count(self.tokens_reused)),
             row(
-                "answers equal with and without the cache",
+                "responses equal with and without the cache",
                 format::count(self.answers_equal),
             ),
             row(
-                "entries as they were written",
+                "entries read back correctly",
                 format::count(self.entries_right),
             ),
-            row("wrong, or lost", format::count(self.wrong)),
+            row("wrong or lost", format::count(self.wrong)),
             row("failed requests", format::count(self.failed)),
             row(
                 "time to first token, cold",
                 format::milliseconds(self.time_to_first_token_cold_ms),
             ),
             row(
-                "time to first token, computed by another node",
+                "time to first token, prefix from another node",
                 format!(
                     "{} ({:.1}x faster)",
                     format::milliseconds(self.time_to_first_token_warm_ms),
@@ -142,7 +142,7 @@ impl Report {
                 ),
             ),
             row(
-                "time to first token, answer stored",
+                "time to first token, cached response",
                 format::milliseconds(self.time_to_first_token_stored_ms),
             ),
             row("seconds", format!("{:.1}", self.seconds)),
@@ -165,16 +165,16 @@ impl Report {
         } = after;
         let mut rest = String::new();
         for (count, told) in [
-            (in_doubt, "in doubt, read and written again"),
-            (tried_again, "asked again"),
+            (in_doubt, "with unknown outcome, read and rewritten"),
+            (tried_again, "retried"),
         ] {
             if *count > 0 {
                 rest.push_str(&format!("; {count} {told}"));
             }
         }
         format!(
-            "{node} was killed with {slots} slots and {entries_owned} entries: before it {} of {} questions were hits, \
-             after it {} of {}, and {} requests failed; an entry waited at most {longest}{rest}",
+            "{node} was killed with {slots} slots and {entries_owned} entries: before that {} of {} prompts were hits, \
+             afterwards {} of {}, and {} requests failed; the slowest entry request took {longest}{rest}",
             before.hits,
             before.questions,
             after.hits,
@@ -191,9 +191,9 @@ impl Findings for Report {
         const NODES: [&str; 7] = [
             "UltraKV demo",
             "state",
-            "slots of 3",
+            "slots before",
             "slots",
-            "asked",
+            "requests",
             "hits",
             "memory",
         ];
@@ -204,13 +204,13 @@ impl Findings for Report {
         output::data("")?;
         output::data(&self.kill_line())?;
         output::data(&format!(
-            "asked {FIRST_QUESTION:?}, it began: {:?}",
+            "the response to {FIRST_QUESTION:?} began: {:?}",
             self.said
         ))?;
         output::data(if self.right {
-            "every answer was right, nothing was lost, and what one node computed was reused by all"
+            "every response was correct, nothing was lost, and all nodes reused the prefix that one computed"
         } else {
-            "NOT as it must be; see below"
+            "FAILED; see below"
         })
     }
 
@@ -220,7 +220,8 @@ impl Findings for Report {
         }
         let (wrong, failed) = (self.wrong, self.failed);
         let told = self.complaints.join("\n  ");
-        let message = format!("{wrong} answers were wrong and {failed} requests failed:\n  {told}");
+        let message =
+            format!("{wrong} responses were wrong and {failed} requests failed:\n  {told}");
         Err(Failure::new(Status::Failed, message))
     }
 }
@@ -339,7 +340,7 @@ mod tests {
             "{told}"
         );
         assert!(
-            told.ends_with("; 2 in doubt, read and written again"),
+            told.ends_with("; 2 with unknown outcome, read and rewritten"),
             "{told}"
         );
         assert!(

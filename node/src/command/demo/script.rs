@@ -69,7 +69,7 @@ pub(super) async fn run(
     clock: &Clock,
     progress: &impl Progress,
 ) -> Result<(Outcome, Layouts), Failure> {
-    progress.step("starting node-1, which founds a cluster, with certificates made on the spot");
+    progress.step("starting node-1, which creates a cluster with new certificates");
     cluster.start(1).await?;
     progress.step("starting node-2 and node-3, which join it");
     cluster.start(2).await?;
@@ -85,16 +85,16 @@ pub(super) async fn run(
     outcome.kill.node = name_of(&doors, VICTIM);
     outcome.kill.slots_owned = owned(&before, victim);
     outcome.kill.entries_owned = entries_of(&asker(&doors, 1)?.cluster().await?, victim, &entries);
-    progress.step("asking and writing through node-2 and node-3 without pause");
+    progress.step("sending continuous prompts and writes through node-2 and node-3");
     Stream::new(&doors, VICTIM + 1, &questions)
         .run((cluster, VICTIM), &mut entries, progress, &mut outcome)
         .await?;
 
-    progress.step("adding node-4, which is given its part of the slots");
+    progress.step("adding node-4, which takes over its share of the slots");
     cluster.start(1).await?;
     let after = cluster.settled().await?;
     let doors = cluster.askers()?;
-    progress.step("asking node-4, and reading every entry at every node");
+    progress.step("sending prompts to node-4, and reading every entry at every node");
     greet(&doors, &questions, progress, &mut outcome).await?;
     for door in doors.iter().skip(VICTIM + 1) {
         read_all(&entries, door, &mut outcome).await;
@@ -111,20 +111,20 @@ async fn reuse(
 ) -> Result<Vec<Question>, Failure> {
     let prefix = prefix();
     let asking = clock.stopwatch();
-    progress.step("computing a beginning of 1000 characters at node-1");
+    progress.step("computing a prefix of 1000 characters at node-1");
     let founder = asker(doors, VICTIM)?;
     let text = format!("{prefix}Begin.");
     let first = founder.process(&text, Caching::On).await?;
     outcome.count(VICTIM, &first, Caching::On);
     progress.answered();
 
-    progress.step("asking over it at node-2 and node-3, and again with the cache off");
+    progress.step("reusing the prefix at node-2 and node-3, and comparing with the cache off");
     let others = doors.iter().enumerate().skip(1);
     let mut asked = Vec::new();
     for (number, (question, (at, door))) in QUESTIONS.iter().zip(others.clone().cycle()).enumerate()
     {
         if number >= QUESTIONS_MIN && asking.elapsed() > ASK_WITHIN {
-            progress.step("this machine is slow or busy: asking fewer questions");
+            progress.step("this machine is slow or busy: sending fewer prompts");
             break;
         }
         let text = format!("{prefix}{question}");
@@ -143,7 +143,7 @@ async fn reuse(
         asked.push(Question { text, answer });
     }
 
-    progress.step("asking the same again, each at the other node");
+    progress.step("repeating each prompt at the other node");
     for (question, (at, door)) in asked.iter().zip(others.cycle().skip(1)) {
         let again = door.process(&question.text, Caching::On).await?;
         progress.answered();
@@ -167,7 +167,7 @@ async fn converse(
     let model = models
         .pointer("/data/0/id")
         .and_then(Value::as_str)
-        .ok_or_else(|| Failure::new(Status::Failed, "the node names no model"))?;
+        .ok_or_else(|| Failure::new(Status::Failed, "the node lists no model"))?;
     let (said, reused) = one
         .chat(model, &system, FIRST_QUESTION, Caching::On)
         .await?;
@@ -232,7 +232,7 @@ async fn greet(
         let said = door.process(text, Caching::Afresh).await?;
         progress.answered();
         outcome.count(at, &said, Caching::Afresh);
-        outcome.compare("a question to the new node", answer, &said.text);
+        outcome.compare("a prompt to the new node", answer, &said.text);
     }
     Ok(())
 }

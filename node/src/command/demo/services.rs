@@ -48,9 +48,9 @@ async fn tell(
     clock: &Clock,
     progress: &impl Progress,
 ) -> Result<(Vec<Reuse>, Vec<Call>), Failure> {
-    progress.step("starting node-1, which founds a cluster and opens a door for each service");
+    progress.step("starting node-1, which creates a cluster and opens a listener for each service");
     cluster.start(1).await?;
-    progress.step("starting node-2 and node-3, which join it and open the same doors");
+    progress.step("starting node-2 and node-3, which join it and serve the same services");
     cluster.start(NODES - 1).await?;
     cluster.settled().await?;
     let doors = Doors::new(cluster, clock)?;

@@ -121,7 +121,7 @@ impl<'a> Stream<'a> {
         };
         let before = seen.wait_for(|seen| enough(&seen.before, QUESTIONS.0));
         within(before).await?;
-        progress.step("killing node-1 in the middle of them; the others go on");
+        progress.step("killing node-1 while the requests continue");
         cluster.kill(victim)?;
         self.seen.send_modify(|seen| seen.part = Part::After);
         // Each entry is written anew, and read, without the node that is gone.
@@ -207,7 +207,7 @@ async fn within<T>(
 ) -> Result<(), Failure> {
     let Ok(Ok(_)) = tokio::time::timeout(PART_WITHIN, seen).await else {
         let limit = humantime::format_duration(PART_WITHIN);
-        let message = format!("too few requests were answered within {limit}");
+        let message = format!("too few requests completed within {limit}");
         return Err(Failure::new(Status::Failed, message));
     };
     Ok(())

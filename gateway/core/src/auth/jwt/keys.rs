@@ -21,10 +21,10 @@ pub enum KeysError {
         reason: String,
     },
     /// There is no public key in it.
-    #[error("auth.jwt_keys names no public key: {0}")]
+    #[error("auth.jwt_keys has no usable public key: {0}")]
     NoKey(String),
     /// An address of keys that anybody on the way could change.
-    #[error("auth.jwt_keys is fetched without TLS from another machine")]
+    #[error("auth.jwt_keys is a remote URL without TLS")]
     Plain,
     /// A word of `auth.jwt_scopes` is no meaning.
     #[error("auth.jwt_scopes has {0:?}, which is not WORD=SERVICE:VERB")]
@@ -48,10 +48,10 @@ impl KeysError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Unreadable { .. } | Self::NoKey(_) => {
-                "name the issuer's jwks_uri, or a file with a JWK set or a public key in PEM"
+                "set it to the issuer's jwks_uri, or to a file with a JWK set or a PEM public key"
             }
-            Self::Plain => "begin the address with https://",
-            Self::Meaning(_) => "such as `editors=bul:write ops=admin:write`",
+            Self::Plain => "use an https:// URL",
+            Self::Meaning(_) => "use a mapping such as `editors=bul:write ops=admin:write`",
         }
     }
 }
@@ -76,13 +76,13 @@ impl KeySet {
         let is_json = bytes.trim_ascii_start().starts_with(b"{");
         let keys = if is_json {
             let set: JwkSet = serde_json::from_slice(bytes)
-                .map_err(|error| KeysError::NoKey(format!("it is no JWK set: {error}")))?;
+                .map_err(|error| KeysError::NoKey(format!("it is not a JWK set: {error}")))?;
             set.keys.iter().flat_map(of_jwk).collect()
         } else {
             of_pem(bytes)
         };
         if keys.is_empty() {
-            let told = "none in it signs with RSA, ECDSA or EdDSA";
+            let told = "it has no RSA, ECDSA or EdDSA signing key";
             return Err(KeysError::NoKey(told.to_owned()));
         }
         Ok(Self(keys))

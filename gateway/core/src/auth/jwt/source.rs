@@ -116,7 +116,7 @@ impl Fetched {
             match self.fetch().await {
                 Ok(keys) => self.keys.store(Arc::new(keys)),
                 Err(reason) => {
-                    tracing::warn!(address = %self.address, reason, "the keys of signed tokens could not be fetched");
+                    tracing::warn!(address = %self.address, reason, "cannot fetch the JWT keys");
                 }
             }
             tokio::time::sleep(PAUSE).await;
@@ -133,7 +133,7 @@ impl Fetched {
         let mut bytes = Vec::new();
         while let Some(piece) = answer.chunk().await.map_err(|error| error.to_string())? {
             if bytes.len() + piece.len() > BYTES_MAX {
-                return Err(format!("they are longer than {BYTES_MAX} bytes"));
+                return Err(format!("the key set is larger than {BYTES_MAX} bytes"));
             }
             bytes.extend_from_slice(&piece);
         }

@@ -118,8 +118,8 @@ async fn a_body_that_was_not_signed_ends_with_an_error() {
 #[test]
 fn a_wrong_file_is_refused_with_its_line_and_without_its_secrets() {
     for (line, says) in [
-        (format!("robot {SECRET}"), "three words"),
-        (format!("robot bul {SECRET}"), "no scopes"),
+        (format!("robot {SECRET}"), "three fields"),
+        (format!("robot bul {SECRET}"), "not a list of scopes"),
         ("robot bul:read hidden".to_owned(), "fewer than 32"),
         (
             format!("a bul:read {SECRET}\na bul:read {SECRET}"),

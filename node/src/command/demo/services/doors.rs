@@ -154,7 +154,10 @@ impl Doors {
             .get(at)
             .and_then(|node| node.services.get(service));
         let door = door.ok_or_else(|| {
-            Failure::new(Status::Failed, format!("{name} has no door for {service}"))
+            Failure::new(
+                Status::Failed,
+                format!("{name} has no listener for {service}"),
+            )
         })?;
         let Request {
             method,
@@ -162,7 +165,7 @@ impl Doors {
             query,
             body,
         } = request;
-        let doing = format!("asking {service} at {name} for {method} {path}");
+        let doing = format!("sending {method} {path} to {service} at {name}");
         let url = format!("http://{door}{path}");
         let url = match query.as_slice() {
             [] => Url::parse(&url),

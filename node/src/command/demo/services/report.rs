@@ -72,7 +72,7 @@ impl Report {
             .flat_map(|node| node.services.keys());
         for door in doors {
             if !calls.iter().any(|call| call.door == *door) {
-                complaints.push(format!("{door} documents nothing"));
+                complaints.push(format!("{door} documents no routes"));
             }
         }
         Self {
@@ -110,7 +110,7 @@ impl Report {
                 call.service.clone(),
                 format!("{} {}", call.method, call.path),
                 if call.not_built {
-                    format!("{}, not built yet", call.status)
+                    format!("{}, not implemented", call.status)
                 } else {
                     call.status.to_string()
                 },
@@ -157,15 +157,15 @@ impl Findings for Report {
         const ROUTES: [&str; 5] = ["service", "route", "status", "paths", "time"];
         const SAVINGS: [&str; 5] = [
             "cache_hit",
-            "a request",
-            "the same again",
+            "first request",
+            "repeated",
             "at another node",
-            "tokens that another request reuses",
+            "tokens reused by a different request",
         ];
         output::print_records(&ROUTES, &self.routes(), 3)?;
         output::data("")?;
         let names = self.nodes.iter().map(|node| node.name.as_str());
-        let names: Vec<&str> = std::iter::once("doors").chain(names).collect();
+        let names: Vec<&str> = std::iter::once("listeners").chain(names).collect();
         output::print_records(&names, &self.doors(), usize::MAX)?;
         output::data("")?;
         output::print_figures(&SAVINGS, &self.savings())?;
@@ -176,13 +176,13 @@ impl Findings for Report {
         );
         let right = paths.saturating_sub(amiss.count());
         output::data(&format!(
-            "{right} of {paths} documented paths answer as documented, {} of them that they are not built yet; {:.1} seconds",
+            "{right} of {paths} documented paths respond as documented, {} of them with \"not implemented\"; {:.1} seconds",
             self.paths_not_built, self.seconds
         ))?;
         output::data(if self.right {
-            "every service that writes found the same request in the cache, and what all its prompts begin with"
+            "every service that generates text hit the cache on a repeated request and reused its shared prompt prefix"
         } else {
-            "NOT as it must be; see below"
+            "FAILED; see below"
         })
     }
 
@@ -197,7 +197,7 @@ impl Findings for Report {
             .map(String::as_str)
             .collect();
         let count = self.complaints.len();
-        let message = format!("{count} things are amiss:\n  {}", told.join("\n  "));
+        let message = format!("{count} checks failed:\n  {}", told.join("\n  "));
         Err(Failure::new(Status::Failed, message))
     }
 }

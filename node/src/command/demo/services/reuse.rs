@@ -87,7 +87,7 @@ pub(super) async fn run(doors: &Doors, progress: &impl Progress) -> Result<Vec<R
     for (number, writer) in WRITERS.iter().enumerate() {
         let service = writer.service;
         progress.step(&format!(
-            "asking {service} the same twice, and something else"
+            "sending {service} the same request twice, then a different one"
         ));
         let first = writer.ask(doors, 0, subject).await?;
         progress.answered();
@@ -170,7 +170,7 @@ impl Writer {
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
-        Err(self.odd(&json!({"task": task, "is": "still at work"})))
+        Err(self.odd(&json!({"task": task, "is": "still running"})))
     }
 
     fn read(&self, answer: &Value, milliseconds: f64) -> Result<Said, Failure> {
@@ -188,7 +188,7 @@ impl Writer {
     }
 
     fn odd(&self, answer: &Value) -> Failure {
-        let told = format!("{} said nothing of the cache: {answer}", self.service);
+        let told = format!("{} returned no cache information: {answer}", self.service);
         Failure::new(Status::Failed, told)
     }
 }
@@ -222,22 +222,16 @@ impl Reuse {
         } = self;
         let is_faster = again.milliseconds < first.milliseconds;
         let told = [
-            (
-                first.cache_hit,
-                "found its first request in the cache already",
-            ),
-            (
-                !again.cache_hit,
-                "did not find the same request in the cache",
-            ),
+            (first.cache_hit, "hit the cache on its first request"),
+            (!again.cache_hit, "missed the cache on the repeated request"),
             (!is_faster, "was not faster the second time"),
             (
                 !elsewhere.cache_hit,
-                "did not find the same request at another node",
+                "missed the cache on the same request at another node",
             ),
             (
                 other.reused_tokens == 0,
-                "reused nothing for another request",
+                "reused no tokens for a different request",
             ),
         ];
         let amiss = told.into_iter().filter(|(is_amiss, _)| *is_amiss);

@@ -41,7 +41,7 @@ pub(super) async fn run(doors: &Doors, progress: &impl Progress) -> Result<Vec<C
     let (mut made, mut calls) = (Made::default(), Vec::new());
     let mut nodes = (0..doors.len()).cycle();
     for door in doors.services() {
-        progress.step(&format!("asking {door} for everything that it documents"));
+        progress.step(&format!("calling every documented route of {door}"));
         let document = doors.ask((0, door), &Request::get("/openapi.json")).await?;
         let mut begun: Vec<Request> = Vec::new();
         for route in routes(door, &document.body) {
@@ -74,7 +74,7 @@ impl Call {
         let is_right = not_built || (status.is_success() && route.documents(status));
         let detail = answer.body.get("detail").and_then(Value::as_str);
         let amiss = format!(
-            "{} {} of {door} answered {status}: {}",
+            "{} {} of {door} returned {status}: {}",
             route.method,
             route.path,
             detail.unwrap_or("no detail")
