@@ -1,8 +1,7 @@
-//! Clusters of real processes: certificates on the fly, nodes that found and join, and what an operator or an accident does to
-//! them.
+//! Test fixture for clusters of real processes: generates certificates, starts and joins nodes, and applies operations and
+//! faults.
 //!
-//! It knows the command line and the admin door, and nothing of the nodes' insides. It must never judge an answer: tests and
-//! scenarios do.
+//! It uses only the command line and the admin API. Assertions belong in the tests and scenarios.
 
 mod options;
 mod view;

@@ -1,7 +1,6 @@
-//! One request on one connection, with a clear account of a failure: had the request left us or not?
+//! Minimal HTTP client: one request per connection, with errors that say whether the request was sent.
 //!
-//! A client library retries, pools and folds its errors together; a recorder of histories must know. It must never know what
-//! a request means.
+//! Recording a history needs that distinction, which client libraries lose through retries, pooling and merged errors.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -1,5 +1,5 @@
-//! The harness: real processes of our own binary, started, asked and stopped by tests and measurements.
-//! It knows the binary's command line and its announce file, and nothing of its insides.
+//! Test harness that starts, calls and stops real `ultrakv` processes for tests and benchmarks. It uses only the command line
+//! and the announce file.
 
 #![expect(
     clippy::disallowed_methods,

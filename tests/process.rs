@@ -1,7 +1,6 @@
-//! Nodes as real processes that outlive their own deaths: started, killed, paused, told to stop, wiped, started again, with
-//! one folder, one seat and one log.
+//! A restartable node process: it can be started, killed, paused, stopped and wiped, and keeps its directory, address and log.
 //!
-//! Signals go to the pid of our own child and to nothing else. It must never know what a node is asked by others.
+//! Signals go only to the pid of our own child.
 
 use std::fs;
 use std::io::Write as _;

@@ -1,7 +1,7 @@
-//! Where a process of ours stands: its own address, how a program is launched there, and where its data lies.
+//! The environment of a test process: its IP address, how programs are launched there, and its data directory.
 //!
-//! Every seat has an address to itself, so that all nodes use the ports of the manual, have them again after a restart, and
-//! never meet another test's. It must never know what runs there.
+//! Each seat has its own address, so that all nodes use the default ports, keep them after a restart, and never collide with
+//! another test.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
-//! What no single value can tell: settings that contradict each other.
+//! Validation across settings: finds values that contradict each other.
 //!
-//! Each check names the key the operator can change, and where it was typed. Nothing here looks at the machine.
+//! Each problem names the key to change and where it was set. The checks do not inspect the machine.
 
 mod cluster;
 mod encoding;

@@ -1,8 +1,7 @@
-//! A file of environment variables: `NAME=value`, one a line.
+//! Parser for `.env` files: one `NAME=value` per line.
 //!
-//! As in the files that container runtimes and shells share: `#` begins a comment, `export` may stand before a name,
-//! and one pair of quotes around a value is taken off. Nothing is expanded, because a value that contains `$` should
-//! mean itself.
+//! As in shells and container runtimes, `#` starts a comment, `export` may precede a name, and one pair of quotes around a
+//! value is removed. Nothing is expanded, so `$` is literal.
 
 use crate::problem::{Origin, Problem};
 

@@ -1,8 +1,7 @@
-//! Environment variables as given values.
+//! Reads settings from environment variables.
 //!
-//! Variables with one of our prefixes must be known, because a misspelled one would otherwise be obeyed by silence.
-//! Those that Kubernetes injects for a service called `ultrakv` or `kv-cache` are not ours and are passed over, as is
-//! everything without a prefix that the documentation does not name.
+//! An unknown variable with one of our prefixes is an error, so that a typo is not silently ignored. Variables that Kubernetes
+//! injects for a service named `ultrakv` or `kv-cache` are skipped, as are unknown variables without a prefix.
 
 use crate::key::{self, SERVICES_SECTION, TARGETS_PATH};
 use crate::problem::{Origin, Problem, Warning};

@@ -1,7 +1,6 @@
-//! The table of keys: every word an operator may write, what it accepts and what becomes of it.
+//! The key table: every setting, its type and its effect.
 //!
-//! Files, variables, flags, the schema, `config show` and the suggestions all read this one table, so that none of them
-//! can know a key the others do not. It must never know where a value was typed.
+//! Files, variables, flags, the schema, `config show` and the suggestions all use this table, so they accept the same keys.
 
 mod cluster;
 mod documented;

@@ -1,10 +1,10 @@
-//! Settings: YAML, environment and flags, parsed into types that cannot be wrong.
+//! Loads settings from YAML, environment variables and flags into validated types.
 //!
-//! This room knows every key an operator may write, what each means, which words the original documentation used for
-//! it, and what to say when it is wrong. It must never know what a setting is used for: no sockets, no cache, no model.
+//! This crate defines every key, its name in the original system, and its error messages. It does not depend on the crates that
+//! use the settings.
 //!
 //! ```text
-//! file, variable, flag ──► Given (what was typed, where) ──► Settings (what it means)
+//! file, variable, flag ──► Given (raw value and origin) ──► Settings (validated)
 //!            yaml, environment            settle, check
 //! ```
 

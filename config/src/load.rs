@@ -1,6 +1,4 @@
-//! Opens the files and variables of [`Sources`] and has them read, in the order of who is heard.
-//!
-//! The only module of the room that touches the disk.
+//! Reads the files and variables of [`Sources`] in order of precedence. All disk access of this crate starts here.
 
 use std::fs::File;
 use std::io::Read as _;

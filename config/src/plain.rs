@@ -1,6 +1,6 @@
-//! The bridge between a checked [`Value`] and the Rust type a setting is kept in.
+//! Conversions between a validated [`Value`] and the Rust type that stores a setting.
 //!
-//! Each kept type has one reading and one spelling, so that showing a setting and reading it back are inverse.
+//! Each type has one conversion in each direction, so that printing a setting and parsing it back gives the same value.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

@@ -1,6 +1,4 @@
-//! What a budget costs: bytes per token for a model's shape, memory for a number of tokens, and which budget binds.
-//!
-//! Arithmetic only. It must never know where the shape came from or how its rows are printed.
+//! Capacity planning: bytes per token for a model shape, memory for a number of tokens, and which budget is reached first.
 
 use serde::Serialize;
 

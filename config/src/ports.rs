@@ -1,7 +1,7 @@
-//! The one table of ports: which door stands where unless the operator says otherwise.
+//! The default ports.
 //!
-//! It must never know who listens on them. Ports that popular neighbours of a cache already occupy are refused when
-//! this file is compiled, so that a node can be started beside Redis, Prometheus or a model server without a clash.
+//! Compile-time assertions keep them clear of the ports of Redis, Prometheus and common model servers, so that a node can run
+//! beside those.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,9 +1,8 @@
-//! The five documented presets, as values of ours that stand between the defaults and the operator's files.
+//! The five presets of the original system. A preset overrides the defaults, and the operator's settings override it.
 //!
-//! The original documentation has three sets of presets that contradict each other. What is taken from them here is
-//! what exists: budgets, block size, watermark and how many generations run at once. Where the three disagree, the
-//! figure that two of them share is taken, and else the one of the production template. A preset never names a
-//! feature that does not exist, so choosing one raises no warning.
+//! The original documentation has three conflicting sets of presets. We take only what is implemented: budgets, block size,
+//! watermark and concurrent generations, so a preset never causes a warning. Where the sets disagree, we use the value that two
+//! share, or else that of the production template.
 
 /// The values of a preset: our paths and their spellings.
 pub(crate) fn values(name: &str) -> &'static [(&'static str, &'static str)] {

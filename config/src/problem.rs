@@ -1,6 +1,4 @@
-//! What is wrong with the settings, and what is right but not done yet: values to be shown, not strings to be parsed.
-//!
-//! Nothing here decides anything; it only carries code, key, place, reason and advice, and prints them for people.
+//! Configuration errors and warnings as structured values (code, key, origin, reason, hint), and their text format.
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
-//! A service as its file describes it: what it is called, which routes it has, what each takes, does and answers.
+//! Service profiles: a service's name and routes, with the inputs, action and response of each route.
 //!
-//! One file is one service: `config/services/*.yaml` are part of the binary, and a folder named by `service_doors.profiles` adds
-//! more, or replaces those of the same name. What an operator may change of a service stands under `settings` there, in the words
-//! of `services.<name>` of a settings file, which win. Nothing here knows how a route is served or what an action does.
+//! Each file defines one service. `config/services/*.yaml` are built into the binary; the directory `service_doors.profiles`
+//! adds more, or replaces those of the same name. A profile's `settings` takes the keys of `services.<name>`, and a settings
+//! file overrides it.
 
 mod field;
 mod find;

@@ -1,7 +1,7 @@
-//! The JSON schema of a settings file, for editors and charts: the key table, written another way.
+//! Generates the JSON Schema of a settings file from the key table, for editors and Helm charts.
 //!
-//! Types here say what YAML shows (a number, a string, a truth value); where a spelling is richer than the schema can
-//! say, such as `512MiB`, the schema allows the string and the reader decides.
+//! The schema uses YAML's types (number, string, boolean). For richer syntax such as `512MiB`, it allows any string and leaves
+//! validation to the parser.
 
 use schemars::{Schema, json_schema};
 use serde_json::{Map, Value as Json, json};

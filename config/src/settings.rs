@@ -1,8 +1,7 @@
-//! What the operator meant: plain values, already checked, in the units their names end with.
+//! The validated settings, in the units that their names end with.
 //!
-//! Nothing here knows where a value came from (that is [`crate::Loaded::origins`]) or how it was spelled. A
-//! [`Settings`] that came out of [`crate::load`] needs no further checks by its readers. [`Settings::default`] is a
-//! working node on this machine only.
+//! A [`Settings`] from [`crate::load`] needs no further checks, and [`crate::Loaded::origins`] records where each value came
+//! from. [`Settings::default`] is a working node that listens on loopback only.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
-//! From everything that was typed to what it means: who is heard, what follows from it, what cannot be.
+//! Resolves the given values into settings: applies precedence, derives dependent defaults and reports conflicts.
 //!
-//! It reads no file and no variable; given the same words it settles on the same settings.
+//! It is deterministic, and reads no files or variables.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! The effective settings as one list: each with its value and where it was typed.
+//! Lists the effective settings, each with its value and origin.
 //!
-//! Secrets never reach this list: none of our settings is one, and documented secrets are of features that do not
-//! exist, whose values are not kept.
+//! The list contains no secrets: none of our settings is one, and the values of the original system's secrets are discarded.
 
 use std::fmt::Write as _;
 

@@ -1,6 +1,6 @@
-//! What was typed: each value with its key, its place and the layer that decides who is heard.
+//! Raw input values, each with its key, origin and precedence layer.
 //!
-//! Readers of files, variables and flags all produce [`Given`]s; none of them decides which one counts.
+//! The readers of files, variables and flags all produce [`Given`]s; precedence is applied later.
 
 use std::path::PathBuf;
 

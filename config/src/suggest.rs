@@ -1,6 +1,4 @@
-//! "Did you mean": the known word nearest to a typed one.
-//!
-//! It knows spelling only, not what any word means.
+//! "Did you mean" suggestions: finds the known word closest in spelling to a given one.
 
 /// Words further apart than this are different words, not typing errors.
 const SIMILARITY_MIN: f64 = 0.75;

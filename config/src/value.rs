@@ -1,6 +1,4 @@
-//! One typed value: what kinds there are, how each is spelled, and what to say when the spelling is wrong.
-//!
-//! A spelling means the same in a file, a variable and a flag. Nothing here knows which setting a value belongs to.
+//! Value types of settings, with their syntax and parse errors. The syntax is the same in files, variables and flags.
 
 mod endpoint;
 mod rate;

@@ -1,7 +1,6 @@
-//! A YAML file as a tree of words with their places, and the tree as given values.
+//! Parses a YAML file into a tree with source positions, and maps the tree to values through the key table.
 //!
-//! The parser refuses duplicate keys, alias bombs and more than one document. This module must never know what a key
-//! means: it looks each path up in the table. It keeps scalars as they were typed, so that `1.10` stays `1.10`.
+//! The parser rejects duplicate keys, alias bombs and multiple documents. Scalars keep their source text, so `1.10` stays `1.10`.
 
 use std::fmt;
 

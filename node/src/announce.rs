@@ -1,6 +1,6 @@
-//! The announce file: where a node that chose its own ports tells who started it.
+//! The announce file, which reports a node's bound addresses to the process that started it.
 //!
-//! It appears whole or not at all, and only once the node is ready, so that its existence is the event to wait for.
+//! It is written atomically and only once the node is ready, so a caller can wait for it to exist.
 
 use std::collections::BTreeMap;
 use std::fs;

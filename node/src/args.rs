@@ -1,5 +1,4 @@
-//! The command line as typed. It must never decide what an option means: settings go to `config`, the rest to the
-//! command that reads it.
+//! Command-line definitions. Settings are interpreted by `config`, and other options by their command.
 
 mod cluster;
 mod lab;

@@ -1,7 +1,7 @@
-//! The way up: settings, log, addresses, model, actors, cluster, doors, in this order, each needing only those before it.
+//! Node startup, in dependency order: settings, log, addresses, model, actors, cluster, listeners.
 //!
-//! It decides nothing that a setting does not say. Addresses are held first, and certificates, ports and folders of a member are
-//! looked at, so that what is wrong is told before a model is read; nothing listens before everything behind it works.
+//! Addresses are bound first, and a member's certificates, ports and directories are checked, so that errors are reported
+//! before the model loads. No request is accepted until everything behind the listeners works.
 
 use std::sync::Arc;
 

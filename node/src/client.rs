@@ -1,6 +1,4 @@
-//! A client of a running node: one request, one answer, and an exit status for every way it can go wrong.
-//!
-//! It knows HTTP and tokens; what the answer means is for the command that asked.
+//! HTTP client for commands that call a running node. It maps every failure to an exit status.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One file a command. Each reads its arguments, does its work and says what came of it.
+//! Dispatches the subcommands, each of which has its own module.
 
 mod certs;
 mod cluster;

@@ -1,7 +1,7 @@
-//! Exit statuses and the errors behind them: what a script can tell apart without reading text.
+//! Command errors and their exit statuses.
 //!
-//! 0 done; 1 the operation failed; 2 wrong usage or settings; 3 cannot connect, or no answer in time; 4 not let in;
-//! 5 reached but unhealthy. Nothing here knows a command.
+//! 0 success; 1 the operation failed; 2 wrong usage or settings; 3 cannot connect, or timed out; 4 not authorized; 5 reached
+//! but unhealthy.
 
 use std::fmt;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! Figures for people: bytes, times, shares. Machines get the raw numbers as JSON.
+//! Human-readable formatting of sizes, durations and ratios. JSON output has the raw numbers.
 
 /// `1.5 MiB`.
 pub(crate) fn bytes(bytes: u64) -> String {

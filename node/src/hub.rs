@@ -1,7 +1,6 @@
-//! Models by their name on a hub, as `transformers`, vLLM and SGLang take them: found in the cache that all of these share, or fetched
-//! into it.
+//! Resolves Hugging Face model names as `transformers`, vLLM and SGLang do: from their shared cache, or by downloading into it.
 //!
-//! It brings files. Which ones an engine needs, and whether it can be such a model, is the engine's to say; it must never read a weight.
+//! The engine decides which files are needed and whether it supports the model. This module does not parse weights.
 
 mod cache;
 mod error;

@@ -1,7 +1,7 @@
-//! The binary: arguments, boot order, shutdown order, telemetry, commands.
+//! The `ultrakv` binary: command line, startup, shutdown and telemetry.
 //!
-//! It must never decide anything about caching: it reads what the operator wants, starts the rooms in order, and
-//! turns every outcome into words and an exit status.
+//! It contains no caching logic. It reads the settings, starts the other crates in order, and turns each outcome into a message
+//! and an exit status.
 
 mod announce;
 mod args;

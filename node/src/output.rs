@@ -1,6 +1,4 @@
-//! Words and tables: data on stdout, everything else on stderr, plain wherever no person is looking.
-//!
-//! It knows how things look, never what they mean.
+//! Command output: data goes to stdout and everything else to stderr, without styling unless the stream is a terminal.
 
 use std::io::{self, IsTerminal as _, Write as _};
 

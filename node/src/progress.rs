@@ -1,4 +1,4 @@
-//! How far something long is: a bar for a person, a line for each tenth for a pipe. It must never know what is counted.
+//! Progress display: a bar on a terminal, and otherwise one line per 10 %.
 
 use std::io::{self, IsTerminal as _};
 

@@ -1,6 +1,4 @@
-//! From the command line to loaded settings: which files, which variables, which flags.
-//!
-//! What a setting means is decided in `config`; this only hands over what was typed.
+//! Collects the files, variables and flags of a command line, and loads the settings from them through `config`.
 
 use std::ffi::OsString;
 

@@ -1,8 +1,8 @@
-//! The way down: who may ask for it, in what order the rooms close, and how long they are waited for.
+//! Graceful shutdown: signals, order and timeouts.
 //!
-//! Unready first, then a member's slots go to other members while the doors are still open, so that no request meets a node
-//! that neither owns nor forwards; then, once load balancers had time to see it, no new connections, the requests that have
-//! begun, and the actors. A second request ends the process at once, because somebody who asks twice does not want to wait.
+//! The node first reports not ready. A member then hands over its slots while the listeners are still open, so that every
+//! request is served or forwarded. Once load balancers have had time to notice, it stops accepting connections, finishes the
+//! requests in progress and stops the actors. A second signal exits at once.
 
 use std::io::Read as _;
 use std::time::Duration;

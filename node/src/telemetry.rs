@@ -1,6 +1,4 @@
-//! How the node speaks: log lines on stderr, and the recorder behind /metrics.
-//!
-//! It knows shapes and levels; which lines and which metrics there are is decided where they happen.
+//! Sets up logging to stderr and the metrics recorder behind `/metrics`.
 
 use std::io::{self, IsTerminal as _};
 

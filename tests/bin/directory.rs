@@ -1,5 +1,5 @@
-//! `ultrakv-directory`: how fast the local directory answers "how long a prefix is cached, and where" while batches are
-//! applied to it, and what a record costs. It calls the directory itself: no door, no network, keys already computed.
+//! `ultrakv-directory`: measures prefix lookups in the local directory while batches are applied, and the cost of a record. It
+//! calls the directory directly, with precomputed keys and no network.
 
 #![expect(
     clippy::disallowed_methods,

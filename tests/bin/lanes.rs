@@ -1,8 +1,8 @@
-//! How fast the lanes are between two nodes on this machine, beside plain sockets in the same run.
+//! Benchmarks the transports between two nodes on this machine against plain sockets.
 //!
-//! `ultrakv-lanes small` asks many small questions over QUIC and over raw TCP; `ultrakv-lanes bulk` fetches blocks over the bulk lane
-//! and over raw TCP and raw TLS. Each line printed is one JSON object. Raw means: no frames, no checksums, no deadlines,
-//! the same number of connections, the same TLS library. `tests/show/lane-speed` judges the figures.
+//! `ultrakv-lanes small` sends many small requests over QUIC and raw TCP; `ultrakv-lanes bulk` fetches blocks over the bulk
+//! transport, raw TCP and raw TLS. The raw baselines have no frames, checksums or deadlines, and use the same number of
+//! connections and the same TLS library. Each output line is a JSON object, which `tests/show/lane-speed` evaluates.
 
 #![expect(
     clippy::print_stdout,

@@ -1,5 +1,4 @@
-//! `ultrakv-load`: a closed loop of identical or distinct requests against a running node, with exact
-//! percentiles. It measures from outside, over HTTP, as a client would; it knows nothing of the node.
+//! `ultrakv-load`: closed-loop HTTP load generator with identical or distinct requests and exact percentiles.
 
 #![expect(
     clippy::disallowed_methods,

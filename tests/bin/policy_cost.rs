@@ -1,11 +1,10 @@
-//! What a policy's decisions cost: nanoseconds of processor for each block of a hit, and for each block that comes to a full
-//! cache: the search for its victim, whether it is worth that, the eviction and the admission. That figure is what it costs
-//! beyond LRU's, whose victim is the head of a list, so that the forest's own work is in neither. Judged by
-//! `tests/show/policy-cost`.
+//! Measures the CPU time of eviction policies, in nanoseconds per block of a hit and per insertion into a full cache (victim
+//! search, admission decision, eviction and insertion). The insertion cost is reported as the excess over LRU, whose victim is
+//! the head of a list, which cancels out the forest's own work. `tests/show/policy-cost` evaluates the results.
 //!
-//! Requests come eight at a time and store their blocks in turns, so that a chain's blocks do not lie beside one another in
-//! memory. The cache is turned over before anything is measured, until what is remembered of the past is as large as it gets
-//! or a block in ten was replaced. Names of policies as arguments: only those are measured, besides LRU.
+//! Eight requests at a time interleave their blocks, so that a chain is not contiguous in memory. The cache is warmed up until
+//! the policy's history is full or a tenth of the blocks has been replaced. Policy names as arguments limit the run to those
+//! and LRU.
 #![expect(
     clippy::print_stdout,
     clippy::as_conversions,

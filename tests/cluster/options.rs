@@ -1,6 +1,4 @@
-//! What a cluster is made with: its options, its authority of certificates, and the words of a node's command line.
-//!
-//! It must never start anything but `ultrakv certs`.
+//! Options of a test cluster, its CA, and the command line of each node.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

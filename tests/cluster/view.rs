@@ -1,6 +1,4 @@
-//! The cluster as one of its nodes tells it on the admin door, read by names and nothing more.
-//!
-//! It knows the JSON of `/v1/cluster/status`, `/v1/cluster/layout` and `/v1/cluster/jobs`; it must never ask anybody.
+//! One node's view of the cluster, parsed from the JSON of `/v1/cluster/status`, `/v1/cluster/layout` and `/v1/cluster/jobs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

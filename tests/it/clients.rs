@@ -1,5 +1,5 @@
-//! Other people's programs against our doors. Each skips aloud where the program is absent, and fails for
-//! its absence under `CI`.
+//! Runs third-party clients against a node. A test reports that it is skipped if its program is missing, and fails instead
+//! under `CI`.
 
 use std::process::Command;
 

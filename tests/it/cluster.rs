@@ -1,7 +1,6 @@
-//! Clusters of real processes, as their users and operators meet them: any node answers, one may die, one may come, one may go,
-//! and strangers stay outside.
+//! Tests of clusters of real processes: any node serves requests, nodes fail, join and leave, and untrusted nodes are rejected.
 //!
-//! One cluster at a time: several on one small machine would measure the machine.
+//! Only one cluster runs at a time, because several would overload a small machine.
 
 #![expect(
     clippy::panic,

@@ -1,8 +1,8 @@
-//! Our image under a real Docker engine: built from a prebuilt binary, brought up by our compose files, asked from the
-//! host, stopped. Everything is named after this process and its test, and only that is torn down.
+//! Tests of the image and compose files on a real Docker engine, with a prebuilt binary. Resources are named after the process
+//! and test, and only those are removed; other containers are never touched.
 //!
-//! No registry is asked: `tests/base-image` makes the base image of Debian's packages once, and the engine keeps it. Skips aloud
-//! where Docker, compose, debootstrap or root are absent. It must never touch containers that no test started.
+//! No registry is used: `tests/base-image` builds the base image once from Debian packages. The tests report that they are
+//! skipped if Docker, compose, debootstrap or root is missing.
 
 mod cluster;
 mod services;

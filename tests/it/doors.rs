@@ -1,4 +1,4 @@
-//! Real requests to a real process, as a user sends them: reuse, isolation, wrong input, signals.
+//! End-to-end tests against a real process: reuse, isolation, invalid input and signals.
 
 use std::net::TcpListener;
 use std::time::Duration;

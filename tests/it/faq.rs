@@ -1,8 +1,9 @@
-//! The FAQ, true: each command and snippet is run as it stands, in the order of the page, beside a node with services; where the page
-//! shows what comes of it, that is compared.
+//! Runs every command and snippet of the FAQ verbatim and in order against a node with services, and compares the output that
+//! the page shows.
 //!
-//! In a shown output `...` is anything within a line, and alone any lines. What would start a node only has its settings checked, since one
-//! runs already; what takes a container engine is run by `docker::services`. Both languages show the same blocks.
+//! In expected output, `...` matches any text within a line or, on its own line, any lines. A command that would start a node
+//! only has its settings checked, because one is already running. `docker::services` runs those that need Docker. Both
+//! languages must show the same blocks.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -1,4 +1,4 @@
-//! Models by their names: fetched from a hub, found where Python's client left them, and served.
+//! Tests of models given by name: downloaded from a hub or found in the Python client's cache, and then served.
 
 mod server;
 

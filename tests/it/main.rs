@@ -1,15 +1,15 @@
-//! One integration binary for the whole house. Contents:
+//! The workspace's integration test binary:
 //!
-//! - [`tidy`]: the rules of the house, read from its manifests and sources;
-//! - [`doors`]: real requests to a real process: reuse, isolation, wrong input, shutdown;
-//! - [`secrets`]: what no log and no shown setting holds;
-//! - [`cluster`]: clusters of real processes: any node answers, deaths, joins, leaves, rolling restarts, strangers;
-//! - [`hub`]: models fetched by their names from a hub of our own, and as Python's client has them;
-//! - [`servers`]: a node whose model is other processes, stopped and started again;
-//! - [`clients`]: other people's programs, and our Python module, against our doors (they skip aloud when absent);
+//! - [`tidy`]: repository lints over manifests and sources;
+//! - [`doors`]: requests to a real process: reuse, isolation, invalid input, shutdown;
+//! - [`secrets`]: no secret appears in logs or displayed settings;
+//! - [`cluster`]: clusters of real processes: routing, failures, joins, leaves, rolling restarts, untrusted nodes;
+//! - [`hub`]: model downloads from a mock hub, and the cache shared with Python's client;
+//! - [`servers`]: a node whose remote model servers stop and restart;
+//! - [`clients`]: third-party clients and our Python module (skipped if missing);
 //! - [`engines`]: the pytest suite of the Python package `ultrakv` and its vLLM connector;
-//! - [`faq`]: every command and snippet of the FAQ, run as it stands;
-//! - [`docker`]: our image and compose files under a real engine (skips aloud without one).
+//! - [`faq`]: every command and snippet of the FAQ;
+//! - [`docker`]: the image and compose files on a real engine (skipped without one).
 
 #![expect(
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Secrets stay where they are kept: in no log line and in no setting that is shown, however much is logged.
+//! Tests that secrets appear in no log line, at any level, and in no displayed setting.
 
 use std::fs;
 use std::time::Duration;

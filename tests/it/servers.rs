@@ -1,4 +1,4 @@
-//! A node whose model is other processes: what its callers get while those are stopped and started again.
+//! Tests of a node with remote model servers, while those are stopped and restarted.
 
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
-//! Where unpredictable bytes come from: boot ids here, domain secrets in `cluster`.
+//! Source of random bytes, for boot ids here and domain secrets in `cluster`.
 //!
-//! A value that is passed in, so that a test or a simulation can replay one seed; this module must
-//! never know what the bytes are for.
+//! It is passed in as a value, so that tests and simulations can replay a seed.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,25 +1,24 @@
-//! The one frame that nodes speak on every byte stream: its layout, its bounds, its checks.
+//! The frame format of all byte streams between nodes: layout, limits and checksums.
 //!
-//! Responsible for turning a message into bytes and hostile bytes into a message or a typed error. It must
-//! never know a socket, a clock, a runtime or what a header means.
+//! It encodes messages, and decodes untrusted bytes into a message or a typed error, without I/O. Headers are opaque here.
 //!
 //! # Shape
 //! Little endian; 48 bytes, then the header, then the payload, then 8 bytes:
 //!
 //! ```text
 //! 0    magic "UKVf"           4 B
-//! 4    version                2 B   read before anything else is believed
+//! 4    version                2 B   checked before any later field is used
 //! 6    kind                   2 B
 //! 8    header_bytes           4 B   MessagePack, named fields
 //! 12   payload_bytes          4 B   raw
 //! 16   node id of the sender 16 B
 //! 32   request id             8 B
-//! 40   XXH3-64 of 0..40       8 B   so that a damaged length is refused before room is made for it
+//! 40   XXH3-64 of 0..40       8 B   so that a corrupt length is rejected before memory is allocated
 //! 48   header, payload
-//! ..   XXH3-64 of all before  8 B   on the bulk lane: of all before the payload
+//! ..   XXH3-64 of all before  8 B   on the bulk transport: of all before the payload
 //! ```
 //!
-//! The checks find accidents, not attackers: who a peer is, and that nobody else wrote, is for TLS below.
+//! The checksums detect corruption, not attacks; TLS authenticates the peer and the data.
 
 mod decode;
 mod encode;

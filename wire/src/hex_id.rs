@@ -1,6 +1,6 @@
-//! How 128-bit ids are written: 32 lower-case hexadecimal digits where people read, 16 bytes where machines do.
+//! Serialization of 128-bit ids: 32 lower-case hexadecimal digits in human-readable formats, and 16 bytes in binary ones.
 //!
-//! For serde's `with` and for hand-written impls. It must never know what an id names.
+//! For serde's `with` attribute and for manual impls.
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
 //! Identifiers of nodes, of their incarnations and of domains.
 //!
-//! A node without a data folder draws a new id at each start.
+//! A node without a data directory generates a new id at each start.
 
 use std::fmt;
 

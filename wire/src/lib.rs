@@ -1,4 +1,4 @@
-//! What travels between nodes, and between nodes and clients: frames and identifiers.
+//! Frames and identifiers of the node-to-node and client protocols.
 //!
 //! This crate does no I/O and needs no runtime, so clients can build on it.
 

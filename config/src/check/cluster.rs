@@ -1,4 +1,4 @@
-//! What settings of a cluster cannot be together, and what the operator should know of them.
+//! Validation and warnings for the cluster settings.
 
 use crate::problem::{Origin, Problem, Warning};
 use crate::settle::Loaded;

@@ -1,5 +1,5 @@
-//! How blocks are to be stored, against what the services accept: a wish that no contract allows stops the start, and one
-//! that nothing heeds is told.
+//! Validates compression and quantization settings against each service's error limit. An unreachable target is an error, and a
+//! setting without effect is a warning.
 
 use super::problem;
 use crate::problem::{Origin, Problem, Warning};

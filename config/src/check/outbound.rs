@@ -1,4 +1,4 @@
-//! Servers of others: each has an address, and whoever is to answer for the model is among them.
+//! Validates outbound targets: each has a URL, and model servers and webhooks refer to configured targets.
 
 use super::problem;
 use crate::key::{SERVICES_SECTION, TARGETS_PATH};

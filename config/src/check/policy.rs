@@ -1,5 +1,4 @@
-//! Which policy runs, and which strategies of services can run beside it. It must never know how a policy works, nor which
-//! there are: whoever loads the settings says that.
+//! Validates the eviction policy and the services' strategies. The caller supplies the list of known policies.
 
 use super::problem;
 use crate::key::SERVICES_SECTION;

@@ -1,4 +1,4 @@
-//! The settings of section `cluster`: how a node belongs to a cluster. They count once `cluster.certs` is set.
+//! Keys of the `cluster` section. They apply only if `cluster.certs` is set.
 
 use super::ours::{BYTES_MAX, TIME, bytes, count, setting};
 use super::{Key, Meaning};

@@ -1,6 +1,6 @@
-//! The documented section `kv_cache`: every word of the original system's configuration, and what becomes of it here.
+//! Keys of the `kv_cache` section, which comes from the original system, and their mapping to our settings.
 //!
-//! Nothing in it pretends: a word either sets something real, or warns. The bounds are the documented ones.
+//! Each key either takes effect or causes a warning. The bounds are those of the original documentation.
 
 use super::{Key, Meaning, PRESETS, alias, always, not_yet, ours};
 use crate::value::{Kind, Value};

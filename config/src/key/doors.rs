@@ -1,4 +1,4 @@
-//! The settings of sections `http`, `binary`, `admin`, `auth` and `audit`: where doors listen, who may come in, what is written down of it.
+//! Keys of the `http`, `binary`, `admin`, `auth` and `audit` sections: listeners, authentication and the audit log.
 
 use super::ours::{BYTES_MAX, bytes, count, setting};
 use super::{Key, Meaning};

@@ -1,6 +1,6 @@
-//! The settings of ours: section by section, each with its bounds.
+//! UltraKV's own keys and their bounds, by section. Listener and `cluster` keys are in separate modules.
 //!
-//! Doors and section `cluster` have files of their own. Bounds here are what the machinery can bear. The narrower bounds of documented words stand beside those words.
+//! These bounds are the implementation's limits. Keys from the original system define their own, narrower bounds.
 
 use super::{Key, Meaning, PRESETS};
 use crate::plain::{ByteCount, Plain};

@@ -1,4 +1,4 @@
-//! The settings of one service: what may stand under `services.<name>` and, below that, under `settings` of a service's profile.
+//! Per-service keys, valid under `services.<name>` and, with lower precedence, under `settings` in a service profile.
 
 use super::ours::{
     BYTES_MAX, COMPRESSION_RATIO, PREFETCH_BLOCKS, QUANTIZATION_BITS, STRATEGIES, TIME, count,

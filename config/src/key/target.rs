@@ -1,6 +1,6 @@
-//! The words of a target: what may be said of each server that the node may call.
+//! Keys of an outbound target.
 //!
-//! They stand under a name of the operator's, `outbound.targets.<name>`, and so not in the table of fixed paths.
+//! They are under `outbound.targets.<name>`, with a name that the operator chooses, so they are not in the table of fixed paths.
 
 use super::ours::{BYTES_MAX, TIME, count};
 use crate::plain::{ByteCount, Plain};

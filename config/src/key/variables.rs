@@ -1,7 +1,7 @@
-//! Documented environment variables that are not simply a file key in capitals.
+//! Environment variables of the original system that are not just a file key in upper case.
 //!
-//! The original template names the whole deployment: database, mail, five neighbours. What this node does not do is
-//! accepted and said, never silently dropped.
+//! The original template covers a whole deployment, including a database, mail and other services. Variables for features that
+//! this node lacks are accepted with a warning.
 
 use std::time::Duration;
 

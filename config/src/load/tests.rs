@@ -1,4 +1,4 @@
-//! The room as a whole: what is typed against what is meant, and wrong input against the words it is answered with.
+//! End-to-end tests of loading: inputs against the resulting settings, and invalid inputs against their error messages.
 
 mod book;
 mod services;

@@ -1,7 +1,7 @@
-//! What one field of a request may be, in the words of JSON Schema, so that the description of a door is the check of its requests.
+//! Request field definitions in a subset of JSON Schema, used both to validate requests and to document them.
 //!
-//! A subset: every word here is both checked and documented, and any other is an error of the file. Unlike in JSON Schema a field says
-//! itself that it is `required`, and a field without a `type` is a string.
+//! Any other keyword is an error in the profile. Unlike in JSON Schema, `required` is set on the field itself, and `type`
+//! defaults to string.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! Where profiles come from: the binary, and a folder of the operator's.
+//! Finds the built-in profiles and those in the operator's directory.
 //!
-//! Their settings are heard like all others, below everything an operator types. Only [`crate::load`] calls this.
+//! Their settings have lower precedence than any that the operator gives. Only [`crate::load`] calls this module.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! One profile out of its text. Whatever is wrong is told with line and column, and with the word that was meant.
+//! Parses one profile. Errors have a line, a column and a spelling suggestion.
 
 use std::time::Duration;
 

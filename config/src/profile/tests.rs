@@ -1,4 +1,4 @@
-//! Profiles as their authors write them, and what they are told.
+//! Tests of profile parsing and its error messages.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a node is told about the cluster it belongs to. Without certificates it is a cluster of one and none of this counts.
+//! Cluster settings. Without certificates the node is standalone and ignores them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Where doors listen, how they are reached safely, and who may come in. What a caller may do is decided elsewhere.
+//! Listener settings: addresses, TLS and authentication.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

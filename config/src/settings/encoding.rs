@@ -1,7 +1,7 @@
-//! How blocks are stored: what was asked for, and what follows from it for each service.
+//! Block encoding settings, and the encoding that results for each service.
 //!
-//! Rungs are the ladder's, by name. Their sizes and errors here are typical, measured on the codec lab's profiles: good for
-//! refusing what cannot be, never for deciding what a block becomes. Nothing here knows a block.
+//! The codec ratios and errors here are typical values, measured on the codec lab's profiles. They serve only to reject
+//! unreachable settings, never to choose a block's codec.
 
 use super::{KvDtype, Settings, Strategy, StrategyOptions};
 

@@ -1,4 +1,4 @@
-//! What is said beside a strategy, and which word counts where several are said. It must never know what blocks become by them.
+//! Options that accompany a strategy, and their precedence when several are set.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Whom a node may call: the servers of others, each under a name of the operator's.
+//! Settings of outbound targets: the named servers that a node may call.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! What the node is told of its callers, and of the doors that some of them have.
+//! Settings of services and their listeners.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
-//! Hosts with ports: where something is dialled, as opposed to where something listens.
+//! `host:port` endpoints to connect to, as opposed to bind addresses.
 //!
-//! A name is kept as it is and looked up by whoever dials, each time: behind one name may be several addresses, and other
-//! ones tomorrow.
+//! Host names are kept unresolved and looked up for each connection, because a name can have several addresses and they can
+//! change.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

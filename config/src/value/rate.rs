@@ -1,4 +1,4 @@
-//! So many requests in so much time, as it is written in settings: `100/minute`, `1000/1h`. It must never know what is counted.
+//! Rate values, such as `100/minute` or `1000/1h`.
 
 use std::fmt;
 use std::str::FromStr;

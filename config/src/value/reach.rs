@@ -1,4 +1,4 @@
-//! Where a node may call and from where it may be called: URLs, networks, origins, and the names of servers.
+//! Parsers for URLs, networks, CORS origins and target names.
 
 use std::net::IpAddr;
 

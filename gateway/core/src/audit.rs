@@ -1,7 +1,7 @@
-//! What an operator may have to answer for: who was refused, who signed in, who changed what, and from where.
+//! Audit log of refused requests, logins and changes, with the caller and its address.
 //!
-//! One JSON object a line, into a file of its own that is bounded and rotated, or into the log. It never holds a token, a password,
-//! a body or a query, and never keeps a request waiting: what a slow disk has no room for is counted as lost.
+//! It writes one JSON object per line, to a size-limited, rotated file or to the node's log. It never records a token,
+//! password, body or query. It never blocks a request: if the disk is too slow, lines are dropped and counted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};

@@ -1,8 +1,9 @@
-//! Who is calling, and for which service: from a token, or on a loopback door without tokens from a header.
+//! Authentication: determines the caller and its service from a credential or, on a loopback listener without tokens, from a
+//! header.
 //!
-//! Everything fails closed. The check runs once, as a layer in front of every route of a door, and leaves a [`Caller`] in the
-//! request; a handler that asks for a [`Caller`] on a route without the layer gets an error, not an anonymous caller. This file
-//! knows services by name only, and what a request does to one only as [`Verb`].
+//! It fails closed. One layer in front of all routes runs the check and stores a [`Caller`] in the request. A handler that
+//! extracts a [`Caller`] on a route without that layer gets an error, not an anonymous caller. Authorization uses only the
+//! service's name and a [`Verb`].
 
 mod access;
 pub mod browser;

@@ -1,7 +1,7 @@
-//! The outermost layer: gives a request its id and its span, and every failure its shape.
+//! The outermost layer: assigns the request id and the tracing span, and renders errors.
 //!
-//! Whatever fails inside, a panic included, leaves here as a problem with the request's id, in the shape that the path speaks.
-//! Log lines and metrics name the route's pattern, never the path, so that keys and prompts stay out of both.
+//! Every failure, including a panic, is returned as a problem with the request id, in the error format of its path. Logs and
+//! metrics use the route pattern, never the path, so that they contain no keys or prompts.
 
 pub mod trace;
 

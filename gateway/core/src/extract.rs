@@ -1,7 +1,7 @@
-//! What a request carries, parsed into types or refused with a problem that names the place.
+//! Request extractors whose errors name the invalid field.
 //!
-//! Handlers take [`Json`] and [`Params`] from here, never axum's own, so that invalid UTF-8, wrong types and unknown fields are told
-//! in one voice on every route. The size and pace of bodies is bounded before this file sees them (see `limits`).
+//! Handlers use [`Json`] and [`Params`] from here instead of axum's, so that invalid UTF-8, wrong types and unknown fields are
+//! reported the same way on every route. `limits` sets the body's size and time limits.
 
 mod document;
 mod streamed;

@@ -1,7 +1,7 @@
-//! Something made from files, and made anew when they change.
+//! A value that is built from files and reloaded when they change.
 //!
-//! What is there is kept until what replaces it is whole: a file that is being written, or that is wrong, changes nothing but the
-//! log. Files are compared by what is in them, so that any way to replace one is noticed. It must never know what it makes.
+//! The old value stays until a new one is built, so a partial or invalid file only causes a log line. Files are compared by
+//! content, which detects every way of replacing them.
 
 use std::fmt;
 use std::fs;

@@ -1,7 +1,7 @@
-//! What every API of a node shares: listeners, authentication, limits, errors and outbound calls.
+//! Infrastructure shared by all APIs of a node: listeners, authentication, limits, errors and outbound calls.
 //!
-//! A request enters through [`server`], which bounds connections and time. The layers of [`stack`] then bound its body,
-//! authenticate it and count it against rates. Every failure leaves as a [`problem::Problem`] with a stable code and a hint.
+//! A request enters through [`server`], which limits connections and time. The layers of [`stack`] then limit its body,
+//! authenticate it and apply rate limits. Every failure is returned as a [`problem::Problem`] with a stable code and a hint.
 
 pub mod audit;
 pub mod auth;

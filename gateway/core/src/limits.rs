@@ -1,8 +1,8 @@
-//! What one request may cost a door: places, bytes and time, each with a name and a bound.
+//! Per-listener limits on concurrent requests, body size and request time.
 //!
-//! The layer here counts requests in progress, refuses bodies that say they are too large, puts an end to requests that take
-//! too long, or longer than their callers wait, and hands the bounds of the body to whoever reads it. How often a client may ask is counted in `rate`, behind
-//! identity. It knows nothing about what is asked.
+//! The layer counts requests in progress, rejects bodies whose declared length is too large, ends requests at the listener's or
+//! the caller's timeout, and passes the body limits to the extractors. Rate limits are in `rate`, which runs after
+//! authentication.
 
 pub mod quota;
 pub mod rate;

@@ -1,7 +1,7 @@
-//! The doors' own description: OpenAPI 3.1, made from the handlers themselves, and a page to read it with.
+//! The OpenAPI 3.1 documents of the listeners, generated from the handlers, and the `/docs` page.
 //!
-//! A handler documents its request and its success; what every route has in common (failures, tokens, the request id) is added
-//! here once. The page needs nothing from the network: it is inside the binary.
+//! Handlers document their requests and successful responses; common errors, security schemes and the request id are added
+//! here. The page is embedded in the binary and needs no network.
 
 use axum::Extension;
 use axum::Router;

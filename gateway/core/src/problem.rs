@@ -1,8 +1,8 @@
-//! What a caller is told when something goes wrong: one type, one body, one place that decides its shape.
+//! The error type of all APIs.
 //!
-//! A door answers with a [`Problem`]. The edge of the server renders it: as `application/problem+json` (RFC 9457), or, on the
-//! routes that speak `OpenAI`'s protocol, as that protocol's error object. A problem never holds a token, a key, a prompt or a
-//! path of the host, and never knows how an answer travels.
+//! Handlers return a [`Problem`], and the outermost layer renders it as `application/problem+json` (RFC 9457) or, on the
+//! `OpenAI` routes, as that protocol's error object. A problem never contains a token, a key, a prompt or a file path of the
+//! host.
 
 #[cfg(test)]
 mod chapter;

@@ -1,15 +1,12 @@
-//! A listening door: accepts connections up to a cap, keeps each within its time, and closes in order.
+//! The listener: accepts connections up to a limit, enforces their timeouts, and shuts down gracefully.
 //!
-//! The rules, in full:
-//! - at most `connections_max` connections are open; at the cap the connection that has been idle longest is closed for the
-//!   newcomer, and when none is idle the newcomer is told 503;
-//! - a connection that has not begun its first request within `header_timeout`, or its next one within
-//!   [`KEEP_ALIVE`], is closed, whatever it sent of one;
-//! - a request whose answer is not out [`ANSWER_GRACE`] after its deadline loses its connection;
-//! - where the door has certificates, the handshake is part of the first request's head;
-//! - closing stops the accepting, lets requests that have begun finish until the deadline, then drops them.
-//!
-//! This file knows nothing about routes, callers or problems; it serves a router.
+//! - At most `connections_max` connections are open. At the limit, the longest idle one is closed to admit a new one; if none is
+//!   idle, the new one gets a 503.
+//! - A connection is closed if it has not sent its first request's headers within `header_timeout`, or the next request's within
+//!   [`KEEP_ALIVE`], even if it sent a part of them.
+//! - A connection is closed if a response is not complete [`ANSWER_GRACE`] after the request's deadline.
+//! - The TLS handshake counts towards the first request's header timeout.
+//! - Shutdown stops accepting, lets requests in progress finish until the deadline, and then drops them.
 
 mod activity;
 mod binary;

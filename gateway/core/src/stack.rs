@@ -1,10 +1,7 @@
-//! The layers around a door's routes, in the one order that holds: edge, pages, panics, limits, identity, rates, routes.
+//! The middleware stack around a listener's routes.
 //!
-//! From the outside in: the edge names the request and shapes every failure; web pages of named origins are told that they may
-//! call; a panic becomes a failure; limits bound the request
-//! before anybody looks at it; identity decides who it is from; rates, how often that one may ask. Routes come last and can rely on
-//! all of it. The stack knows no
-//! route.
+//! From the outside in: request id and error rendering, CORS, panic handling, request limits, authentication, rate limits,
+//! routes. The order matters: limits apply before a request is inspected, and rate limits need the caller's identity.
 
 use std::sync::Arc;
 

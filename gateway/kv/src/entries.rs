@@ -1,7 +1,6 @@
-//! Entries by name: small values with a version and a time to live, read and written one at a time.
+//! The HTTP entry API: small opaque values with a version and a TTL, read and written one at a time.
 //!
-//! A value is opaque here. Conditions are HTTP's own (RFC 9110, section 13.1): the version is the entity tag. Nothing here knows
-//! who owns a name.
+//! Conditional requests follow RFC 9110, section 13.1, with the version as the entity tag.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};

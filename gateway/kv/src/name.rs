@@ -1,8 +1,7 @@
-//! What a client calls a block or an entry: any text or bytes, within bounds.
+//! Client-chosen names of blocks and entries: any text or bytes, up to a length limit.
 //!
-//! A name means something only to the client that chose it. A block's is turned into a key under the caller's domain, so two
-//! services that choose one name have two blocks, and no name reaches a block of the process path; an entry's is looked up
-//! inside that domain.
+//! A block's name is hashed into a key under the caller's domain, so equal names in different domains are different blocks, and
+//! no name can address a block of the generation path. An entry's name is looked up within that domain.
 
 use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;

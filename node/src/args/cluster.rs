@@ -1,4 +1,4 @@
-//! The command line of the cluster's operations: `ultrakv cluster` and `ultrakv node`.
+//! Arguments of `ultrakv cluster` and `ultrakv node`.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The command line of the lab: `ultrakv lab`. What each command takes is the lab's own.
+//! Arguments of `ultrakv lab`. The lab crate defines those of each subcommand.
 
 use clap::Subcommand;
 use ultrakv_lab::codecs::CodecsArgs;

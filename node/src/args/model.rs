@@ -1,4 +1,4 @@
-//! The command line of models that a hub has: `ultrakv model`.
+//! Arguments of `ultrakv model`.
 
 use clap::{Args, Subcommand};
 

@@ -1,5 +1,4 @@
-//! The command line of what decides which blocks give way, and how they are stored: `ultrakv policy`, `explain`, `budget` and
-//! `strategy`.
+//! Arguments of `ultrakv policy`, `explain`, `budget` and `strategy`.
 
 use clap::{Args, ValueEnum};
 

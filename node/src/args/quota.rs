@@ -1,4 +1,4 @@
-//! The command line of what services may use: `ultrakv quota`.
+//! Arguments of `ultrakv quota`.
 
 use clap::{Args, Subcommand};
 

@@ -1,4 +1,4 @@
-//! The command line of tokens: `ultrakv token`.
+//! Arguments of `ultrakv token`.
 
 use std::time::Duration;
 

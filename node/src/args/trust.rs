@@ -1,4 +1,4 @@
-//! The command line of doors that speak HTTPS: whom to believe, and what to show.
+//! TLS arguments of client commands: the CAs to trust and the client certificate.
 
 use std::path::PathBuf;
 

@@ -1,6 +1,4 @@
-//! `ultrakv certs`: makes the authority of a cluster and the certificates of its nodes.
-//!
-//! It must never print a key.
+//! `ultrakv certs`: creates a cluster's CA and its node certificates. It never prints a private key.
 
 use std::path::Path;
 

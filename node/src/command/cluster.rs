@@ -1,4 +1,4 @@
-//! `ultrakv cluster`: what the cluster is, where its slots are, and the jobs that move them.
+//! `ultrakv cluster`: cluster status, slot layout, and the jobs that move slots.
 
 mod follow;
 mod show;

@@ -1,4 +1,4 @@
-//! `ultrakv config`: settings checked, shown, planned with and described, without starting anything.
+//! `ultrakv config`: checks and shows settings, plans capacity and prints the schema, without starting a node.
 
 mod plan;
 mod shape;

@@ -1,5 +1,5 @@
-//! `ultrakv demo`: a cluster of its own and real requests, leaving nothing behind. It tells one of two stories: a node is killed and one
-//! added, or the business services are asked for everything that they document.
+//! `ultrakv demo`: runs real requests against a temporary cluster, and cleans up afterwards. One scenario kills a node and adds
+//! another; the other calls every documented route of the business services.
 
 mod ask;
 mod child;

@@ -1,4 +1,4 @@
-//! `ultrakv health`: is the node well, and with `--ready`, should it be sent requests?
+//! `ultrakv health`: checks a node's health or, with `--ready`, its readiness.
 
 use crate::args::{ClientArguments, HealthArguments};
 use crate::client::{NodeClient, read_token};

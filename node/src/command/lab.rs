@@ -1,4 +1,4 @@
-//! `ultrakv lab`: the lab on the command line. Everything is the lab's; here are only its words, its progress and its errors.
+//! `ultrakv lab`: runs the lab crate's commands, and prints their output, progress and errors.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! `ultrakv model`: models of a hub, brought here before a node needs them.
+//! `ultrakv model`: downloads models from a hub ahead of time.
 
 use crate::args::{ModelCommand, ModelPullArguments};
 use crate::exit::Failure;

@@ -1,4 +1,4 @@
-//! `ultrakv node`: members that join, drain, leave or are forgotten.
+//! `ultrakv node`: joins, drains, removes and forgets members.
 
 use serde_json::json;
 use ultrakv_cluster::metadata::MemberState;

@@ -1,6 +1,6 @@
-//! `ultrakv policy` and `ultrakv explain`: what decides which blocks give way on a running node.
+//! `ultrakv policy` and `ultrakv explain`: inspect eviction on a running node.
 //!
-//! Answers are read by their fields, so that a node of another version can be asked.
+//! Responses are read as untyped JSON, so that nodes of other versions work too.
 
 use serde_json::Value;
 

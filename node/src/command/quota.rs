@@ -1,4 +1,4 @@
-//! `ultrakv quota`: what services may use of the cache, and what they use.
+//! `ultrakv quota`: sets and shows the services' cache quotas and usage.
 
 use reqwest::Url;
 use serde_json::{Value, json};

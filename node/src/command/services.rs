@@ -1,4 +1,4 @@
-//! `ultrakv services`: the services that have a profile, their routes, and the profiles themselves.
+//! `ultrakv services`: lists the services that have a profile and their routes, or prints a profile.
 
 use serde::Serialize;
 use ultrakv_config::{FlagValue, Profile};

@@ -1,4 +1,4 @@
-//! `ultrakv start`: a node that serves until it is told to stop.
+//! `ultrakv start`: runs a node until it is stopped.
 
 use ultrakv_actors::StopReason;
 use ultrakv_config::Loaded;

@@ -1,4 +1,4 @@
-//! `ultrakv stats`: the documented figures of a running node.
+//! `ultrakv stats`: prints the statistics of a running node.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! `ultrakv token`: who may come in, for the whole cluster.
+//! `ultrakv token`: manages cluster-wide tokens and generates lines for the user file.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};

@@ -1,6 +1,6 @@
-//! `ultrakv budget` and `ultrakv strategy`: what is changed of a cache in use.
+//! `ultrakv budget` and `ultrakv strategy`: change a cache at run time.
 //!
-//! Answers are read by their fields, so that a node of another version can be asked.
+//! Responses are read as untyped JSON, so that nodes of other versions work too.
 
 use serde_json::{Map, Value, json};
 

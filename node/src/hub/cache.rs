@@ -1,11 +1,11 @@
-//! The cache that a model's files share with Python's `huggingface_hub`: each finds what the other brought. It must never ask a hub.
+//! The on-disk model cache, shared with Python's `huggingface_hub`.
 //!
 //! ```text
-//! models--ORG--NAME/refs/REVISION            the commit at which a branch or a tag stood
-//!                   snapshots/COMMIT/FILE    a link to the blob that the file is at that commit
-//!                   blobs/ETAG               its bytes, whole; ETAG.incomplete while they arrive
-//!                   .no_exist/COMMIT/FILE    empty: the model has no such file
-//! .locks/models--ORG--NAME/ETAG.lock         held by whoever brings the blob
+//! models--ORG--NAME/refs/REVISION            the commit of a branch or tag
+//!                   snapshots/COMMIT/FILE    a link to the file's blob at that commit
+//!                   blobs/ETAG               the complete file; ETAG.incomplete during the download
+//!                   .no_exist/COMMIT/FILE    empty marker: the model has no such file
+//! .locks/models--ORG--NAME/ETAG.lock         held by the process that downloads the blob
 //! ```
 
 use std::fs::{self, File, TryLockError};

@@ -1,5 +1,4 @@
-//! Why a model of a hub is not here, each with a code for programs and what to do. It must never hold a token, or an address that lets
-//! others in.
+//! Model download errors, each with a code and a hint. They never contain a token or a URL that grants access.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Brings files of one commit into the cache. What is there is not asked for again, what was cut off goes on where it stopped, and a
-//! file has its name only when it is whole. It must never know what a file is for.
+//! Downloads the files of one commit into the cache. Cached files are skipped, interrupted downloads resume, and a file gets
+//! its final name only when it is complete.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};

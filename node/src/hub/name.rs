@@ -1,4 +1,4 @@
-//! A model's name on a hub: `org/name`, and after an `@` the revision. It must never look at a disk or ask a hub.
+//! Parses a model name: `org/name`, with an optional `@revision`.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,7 +1,6 @@
-//! What a hub says of a file, and the file's bytes. It must never know where those go.
+//! HTTP client for a hub's file metadata and contents.
 //!
-//! Two requests are enough for everything, so that mirrors which know no more will do: `HEAD` and `GET` of
-//! `/ORG/NAME/resolve/REVISION/FILE`.
+//! It uses only `HEAD` and `GET` of `/ORG/NAME/resolve/REVISION/FILE`, so that minimal mirrors work.
 
 use reqwest::redirect::{Action, Attempt, Policy};
 use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};

@@ -1,5 +1,5 @@
-//! Where the hub is, where its cache lies, and who asks: the variables of `huggingface_hub`, read as it reads them. It must never show
-//! the token, so that none of this can be printed.
+//! The hub's endpoint, cache directory and token, read from the environment as `huggingface_hub` reads them. To keep the token
+//! secret, none of these values can be printed.
 
 use std::path::PathBuf;
 use std::time::Duration;

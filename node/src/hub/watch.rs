@@ -1,4 +1,4 @@
-//! Who is told how a model is being fetched: a person or a pipe on stderr, or a node's log. It must never know a hub.
+//! Reports download progress, on stderr or in a node's log.
 
 use crate::progress::{Gauge, Tenths};
 

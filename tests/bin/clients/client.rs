@@ -1,5 +1,5 @@
-//! One client: it asks its service, thinks for a while, and asks again, or floods. A node that does not answer is left for the next; to
-//! one that says when it has time it comes back then, with the same question. It must never know what is asked.
+//! One simulated client, which sends requests with think time between them, or floods. It moves to the next node if one does
+//! not respond, and repeats a refused request after its `Retry-After`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

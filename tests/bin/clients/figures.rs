@@ -1,4 +1,4 @@
-//! What became of one service's requests. It must never know what was asked.
+//! Request statistics of one service.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

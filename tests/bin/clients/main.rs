@@ -1,8 +1,7 @@
-//! `ultrakv-clients`: many clients of the business services at the services' own doors, each with a token of its own, and one service
-//! whose clients flood if they are told to. It measures from outside, over HTTP, as clients would; of the nodes it knows what they
-//! announce.
+//! `ultrakv-clients`: HTTP load generator for the business services. Each client has its own token, and the clients of one
+//! service can flood. Node addresses come from the announce files.
 //!
-//! Before anything is measured, every node answers once for every service; then a first line is printed.
+//! Before measuring, it calls every service on every node once and then prints a first line.
 
 #![expect(
     clippy::disallowed_methods,

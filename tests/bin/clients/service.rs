@@ -1,4 +1,4 @@
-//! What clients of each business service ask for, and what its answers tell of the cache. It must never know who asks, nor when.
+//! The requests that clients send to each business service, and the cache information in its responses.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Starts the members, has them do the same at the same time, and sums up what they tell.
+//! The driver: starts the members, runs them in step and aggregates their results.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! `ultrakv-raft-commits`: how many of the directory's records three nodes agree on a second, and how long each takes.
+//! `ultrakv-raft-commits`: measures the commit throughput and latency of directory records on three nodes.
 //!
-//! Three real processes: certificates, the QUIC lane, consensus with its log on a disk, the metadata with the directory.
-//! Each has shards that tell of blocks, half additions and half removals, as a node's shards do: one batch of a shard
-//! under way at a time. This process starts them, tells them when, and sums up.
+//! The members are real processes with certificates, the QUIC transport, a Raft log on disk and the metadata state machine.
+//! Their shards report blocks, half additions and half removals, with one batch in flight per shard, as on a node. This process
+//! starts and coordinates them and aggregates the results.
 
 #![expect(
     clippy::indexing_slicing,

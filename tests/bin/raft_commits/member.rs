@@ -1,4 +1,4 @@
-//! One member: consensus over the QUIC lane, shards that tell of blocks, and a line of JSON for a line of JSON.
+//! One benchmark member: Raft over QUIC and shards that report blocks, controlled by JSON lines on stdin and stdout.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, Write as _};

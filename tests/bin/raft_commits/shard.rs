@@ -1,4 +1,4 @@
-//! One shard that tells of blocks: new ones at one end, the oldest dropped at the other.
+//! A simulated shard that reports new blocks and removes its oldest ones.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a cluster without a majority says and does, and what becomes of a job when who saw to it is lost.
+//! Tests of a cluster without a quorum, and of a job whose Raft leader is lost.
 
 use super::*;
 

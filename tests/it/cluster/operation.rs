@@ -1,4 +1,4 @@
-//! Operators at the command line: jobs that are throttled and cancelled, pins, and starts that are refused at once.
+//! Tests of operator commands: throttled and cancelled jobs, pins, and starts that are refused at once.
 
 use super::*;
 

@@ -1,6 +1,6 @@
-//! A power cut under the store of logs and votes: what a real file system has on its device at the instant after a flush.
+//! Power-loss test of the Raft log and vote store: checks what a real file system has on its device right after a flush.
 //!
-//! A killed process leaves its writes in the system's cache. A copy of the device, mounted elsewhere, has none of them.
+//! Killing a process leaves its writes in the page cache, so the test mounts a copy of the device instead.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Blocks that come from another node while the request that will need them waits for its turn.
+//! Tests that blocks are prefetched from another node while their request is queued.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;

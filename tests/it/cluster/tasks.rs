@@ -1,4 +1,4 @@
-//! What becomes of a task when the node that runs it is killed.
+//! Tests of tasks whose node is killed.
 
 use ultrakv_tests::process::{AGENTS_PORT, AGENTS_TOKEN};
 

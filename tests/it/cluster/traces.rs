@@ -1,4 +1,4 @@
-//! One request in the logs of every node that has a part in it.
+//! Tests that a request can be traced through the logs of every node involved.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Our compose files of clusters: what is put through one node is got through another, also when one was lost, came back, or
-//! was stopped. What cannot be answered for a moment is asked again; what is answered must be right.
+//! Tests of the cluster compose files: data written through one node is read through another, also after a node is lost,
+//! restarted or stopped. Temporary failures are retried, and every successful response must be correct.
 
 #![expect(
     clippy::panic,

@@ -1,4 +1,4 @@
-//! The business services in containers of their own names: set up by the script that users run, and asked for their logs as the FAQ says.
+//! Tests of the business services in named containers, set up with the users' script, and of the FAQ's log commands.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;

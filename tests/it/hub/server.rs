@@ -1,5 +1,5 @@
-//! A hub with one model, as far as its clients look: what huggingface.co answers to `HEAD` and `GET` of a file, over real connections.
-//! As there, the bytes of weights lie at another address, which has no business with anybody's token.
+//! A mock hub with one model, which responds to `HEAD` and `GET` of a file as huggingface.co does. As there, weights are served
+//! from another address, which must not receive the token.
 
 use std::collections::BTreeMap;
 use std::fs;

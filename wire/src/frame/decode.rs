@@ -1,5 +1,4 @@
-//! From hostile bytes to frames, a piece at a time. It must never panic, and never make room for more than one frame
-//! within the limits.
+//! Incremental frame decoder for untrusted input. It never panics, and never allocates for more than one frame within the limits.
 
 use std::fmt;
 

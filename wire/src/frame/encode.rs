@@ -1,4 +1,4 @@
-//! From a message to the bytes of a frame. It must never copy a payload.
+//! Frame encoder. It never copies a payload.
 
 use bytes::buf::Chain;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};

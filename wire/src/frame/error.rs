@@ -1,4 +1,4 @@
-//! What can be wrong with a frame. It must never know where the frame came from.
+//! Frame errors.
 
 use crate::NodeId;
 

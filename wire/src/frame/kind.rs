@@ -1,4 +1,4 @@
-//! What a frame is for. It must never know the header that belongs to a kind.
+//! Frame kinds. The header type of each kind is defined by its user.
 
 /// What a frame is for, and so which header it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,4 +1,4 @@
-//! The frame against accidents and attackers. Nothing here touches a socket.
+//! Tests of frame encoding and decoding, with corrupt and malicious input.
 
 use bytes::Bytes;
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! Settings of members against those of a cluster of one, as they are typed.
+//! Tests of the cluster settings, for members and for standalone nodes.
 
 use std::path::PathBuf;
 

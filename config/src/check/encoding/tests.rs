@@ -1,4 +1,4 @@
-//! Wishes for smaller blocks against what services accept, as they are typed.
+//! Tests of compression and quantization settings against the services' error limits.
 
 use crate::settings::{BlockEncoding, Rung, Strategy, StrategyOptions};
 use crate::{ConfigError, FlagValue, Loaded, Sources, load, to_yaml};

@@ -1,4 +1,4 @@
-//! The chapter on configuration has every key, with its default and the very sentence of the table of keys.
+//! Checks that `docs/configuration.md` lists every key with its default and the description from the key table.
 
 use super::*;
 use crate::key::{self, PRESETS, TARGET_KEYS, TARGETS_PATH};

@@ -1,4 +1,4 @@
-//! What files and variables say of services.
+//! Tests of service settings from files and variables.
 
 use super::*;
 use crate::settings::{BlockEncoding, Rung};

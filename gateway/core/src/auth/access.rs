@@ -1,7 +1,7 @@
-//! The check itself: what a request shows, what that is worth, and for which service it is let in.
+//! The access check: verifies a request's credential and selects the service that it may use.
 //!
-//! Each kind of proof is judged in a file of its own; here they come together. Nothing is remembered between two requests but how much
-//! of what an address showed was worth nothing.
+//! Each kind of credential is verified in its own module. Between requests, the check keeps only the record of attempts per
+//! address.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,8 +1,8 @@
-//! What keeps web pages away from a door that asks for no token.
+//! Protects listeners without authentication from cross-site requests and DNS rebinding.
 //!
-//! A loopback door trusts whoever can reach it, and a browser on the same machine can. A page from elsewhere reaches it either
-//! directly, and then the browser says where the page is from, or under a name that it pointed at this machine (DNS rebinding),
-//! and then the request names a host that is not this machine. Programs send neither and are not concerned.
+//! A loopback listener trusts every local client, including a browser. A foreign page that calls it directly is recognized by
+//! the origin that the browser sends. One that uses DNS rebinding is recognized by a host name that is not local. Other clients
+//! send neither and are unaffected.
 //!
 //! # Source
 //! RFC 9110, section 7.4 (rejecting misdirected requests); Fetch standard, `Origin` and `Sec-Fetch-Site`.

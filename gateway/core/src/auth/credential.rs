@@ -1,4 +1,4 @@
-//! What a request shows to prove who sends it, read from its headers and not judged.
+//! Extracts the credential from a request's headers, without verifying it.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 

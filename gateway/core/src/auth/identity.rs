@@ -1,6 +1,6 @@
-//! Who sends a request, in one word that counts and logs can be kept by.
+//! A caller's identity, as a string that keys counters and appears in logs.
 //!
-//! It never holds a secret, and two callers that prove themselves differently never share one.
+//! It never contains a secret, and callers with different credentials never share one.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};

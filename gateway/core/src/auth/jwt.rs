@@ -1,7 +1,7 @@
-//! Another house's signed tokens: who signed them, for whom, until when, and what their claims allow here.
+//! Verifies JWTs of an external issuer (signature, issuer, audience, expiry) and maps their claims to scopes.
 //!
-//! The algorithm is the key's, never the token's: `none`, and a public key taken for a shared secret, are refused before anything is
-//! checked. It must never know where keys come from.
+//! The key determines the algorithm, never the token. So `none`, and the use of a public key as an HMAC secret, are rejected
+//! before verification.
 //!
 //! # Source
 //! RFC 7519 (JWT), RFC 8725 (best current practices).

@@ -1,7 +1,7 @@
-//! Signing in, within bounds: few passwords are tried at a time, and few wrong ones from one place.
+//! Password login, with limits on concurrent attempts and on failures per address.
 //!
-//! A password takes tens of milliseconds of a core on purpose, so whoever may try them without end could keep a node busy. It must
-//! never log a password, nor tell whether a name exists.
+//! Checking a password deliberately takes tens of milliseconds of CPU time, so unlimited attempts could overload a node.
+//! Passwords are never logged, and responses do not reveal whether a user exists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

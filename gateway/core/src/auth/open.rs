@@ -1,4 +1,5 @@
-//! Who may come in, as the settings say it: every file is read before a door opens, and kept as it is afterwards.
+//! Builds the access check from the settings. All credential files are read before a listener opens, and reloaded when they
+//! change.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

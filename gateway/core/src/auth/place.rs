@@ -1,7 +1,7 @@
-//! Where requests come from, and whether a door answers anybody there.
+//! Determines a client's address and checks it against the allow and deny lists.
 //!
-//! Whoever sends a request can write any address into its headers, so what they say counts only where a proxy that the settings
-//! trust has written it: read from the end, up to the first address that is no such proxy.
+//! Clients can forge `x-forwarded-for`, so only entries from trusted proxies count: the header is read from the end, up to the
+//! first address that is not a trusted proxy.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,6 +1,5 @@
-//! What a caller has proved itself by, as it can be kept: for what goes on in its name after its request, and must end when the proof does.
-//!
-//! It holds digests and names, never a secret. It must never know what goes on.
+//! A storable reference to a caller's credential, for work that continues after the request and must stop when the credential
+//! becomes invalid. It holds digests and names, never a secret.
 
 use std::sync::Arc;
 

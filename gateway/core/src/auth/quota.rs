@@ -1,5 +1,4 @@
-//! How much whoever holds a proof may use: so many requests, tokens or bytes in so much time, written `60/minute`, `200000tokens/day` and
-//! `1GiB/day`. It must never know who holds it, nor count anything.
+//! Per-credential quotas of requests, tokens or bytes in a time window, written `60/minute`, `200000tokens/day` and `1GiB/day`.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! What callers are compared with that the whole cluster knows: tokens, keys, and names that may be heard once.
+//! The cluster-wide state that authentication uses: tokens, signing keys and used nonces.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
-//! What a caller may do: a verb on a service, written `bul:read`.
+//! Scopes: a verb on a service, written `bul:read`.
 //!
-//! Beside scopes stand quotas: `rate:100/minute`, how often whoever holds them may ask, in place of what the doors say, and
-//! `rate:200000tokens/day` and `rate:1GiB/day`, how much they may use.
+//! `write` includes `read`. `*` matches every configured service except `admin`, which stands for the admin listener and must
+//! be granted explicitly.
 //!
-//! Two verbs, of which `write` includes `read`. `*` stands for every service of the settings. The operators' door is the service
-//! `admin`, which `*` never includes: whoever opens it was given that word. It must never know who holds a scope.
+//! A scope list can also hold quotas: `rate:100/minute` replaces the listener's request rate, and `rate:200000tokens/day` and
+//! `rate:1GiB/day` limit usage.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,6 +1,6 @@
-//! Tokens of those who signed in: short-lived, signed by a key of the cluster, and so good at every node.
+//! Session tokens for password login. They are short-lived and signed with a cluster key, so every node accepts them.
 //!
-//! Nothing is kept of a session. It ends with its time, or when the user's line in the user file changes.
+//! Sessions are stateless. One ends when it expires, or when the user's line in the user file changes.
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
-//! Requests that are signed with a shared secret: nobody on the way can change or repeat them, nor learn the secret.
+//! Request signing with a shared secret. An intermediary cannot alter or replay a request, or learn the secret.
 //!
-//! The signature covers the method, the target, the named service, the time, a nonce and a digest of the body. A nonce is an entry of
-//! the cluster that is written once: a request that was heard by one node is refused by all, and while nobody can say whether it was
-//! heard before, it is refused too. The body is compared with its digest while it is read.
+//! The signature covers the method, the target, the service name, the time, a nonce and a digest of the body. Each nonce is
+//! stored as a write-once cluster entry, so every node rejects a replay. If the cluster cannot tell whether a nonce is new, the
+//! request is rejected too. The body is checked against its digest as it is read.
 
 use std::collections::BTreeMap;
 use std::fmt;

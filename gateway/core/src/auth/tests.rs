@@ -1,4 +1,4 @@
-//! Who is let in, for what, and what the others are told.
+//! Tests of authentication, authorization and their errors.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

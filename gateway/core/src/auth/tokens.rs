@@ -1,8 +1,8 @@
-//! The token file: who may come in, held as digests and compared in constant time.
+//! The token file. Only digests of its tokens are kept, and they are compared in constant time.
 //!
-//! One `service token` pair a line, or scopes in place of the service (`bul:read,gamma:write token`); `#` begins a comment; a
-//! service may have several tokens, so that one can be replaced while the other still works. The tokens themselves are forgotten
-//! as soon as they are read. It is what a cluster begins with: the first token of `ultrakv token create` needs one of these.
+//! Each line is `service token`, or has scopes in place of the service (`bul:read,gamma:write token`); `#` starts a comment. A
+//! service can have several tokens, which allows rotation. The file also bootstraps a cluster: the first `ultrakv token create`
+//! needs one of its tokens.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,9 +1,9 @@
-//! How often an address may show a proof that is worth nothing, before nobody looks at what it shows.
+//! Limits failed authentication attempts per address, because tokens that people choose can be guessed.
 //!
-//! Responsible for guesses: the shortest tokens are chosen by people. Two things are counted. Different worthless proofs of one address
-//! are guessing; the same one again and again is a program that nobody told of its end, and wears out its own welcome, not that of its
-//! neighbours. While an address is held back, only what was good there lately is still looked at: a guesser gains nothing by going on,
-//! and drives out nobody who was in. It must never keep a proof, only digests.
+//! Distinct invalid credentials count against the address. A repeated one, typically from a client with a revoked token, counts
+//! only against that credential, so other clients at the address are unaffected. While an address is blocked, only credentials
+//! that recently succeeded from it are verified: further guesses gain nothing and lock out no active client. Only digests of
+//! credentials are stored.
 
 use std::net::IpAddr;
 

@@ -1,10 +1,10 @@
-//! The user file: who may sign in, for what, and the digest of their password.
+//! The user file: names, scopes and password digests for login.
 //!
-//! One `name scopes digest` line a user, as `ultrakv token user` writes it; `#` begins a comment. Digests are Argon2id, which takes
-//! tens of milliseconds and megabytes on purpose: who steals the file must guess, slowly.
+//! Each line is `name scopes digest`, as `ultrakv token user` writes it; `#` starts a comment. Digests are Argon2id, which
+//! takes tens of milliseconds and megabytes of memory, to slow down guessing if the file is stolen.
 //!
 //! # Source
-//! RFC 9106; the parameters are those that OWASP's cheat sheet on password storage names first.
+//! RFC 9106; the parameters are the first recommendation of OWASP's password storage cheat sheet.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,8 +1,7 @@
-//! The trace that a request belongs to, and what a call that is made for it says of both.
+//! Trace context propagation.
 //!
-//! A client's `traceparent` is taken up when it is well formed, and a trace is begun when it is not there: an odd one is replaced, not
-//! refused, as the specification asks. Whoever calls another service while a request is handled sends on what [`onward`] gives. It must
-//! never know who is called.
+//! A well-formed `traceparent` is continued. A missing or malformed one starts a new trace, as the specification requires.
+//! Outbound calls for a request send the headers that [`onward`] returns.
 //!
 //! # Source
 //! W3C Trace Context, section 3.2, "Traceparent Header".

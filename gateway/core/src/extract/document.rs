@@ -1,7 +1,7 @@
-//! A JSON document in which every name stands once.
+//! A JSON document that rejects duplicate keys.
 //!
-//! Readers of JSON disagree about which of two equal names holds, so that whoever checks a request before us and whoever serves it
-//! may see different requests. It must never know a route or a field.
+//! JSON parsers disagree on which duplicate wins, so a proxy that checks a request and the server behind it could see different
+//! requests.
 //!
 //! # Source
 //! RFC 8259, section 4: names within an object SHOULD be unique; what happens otherwise is unpredictable.

@@ -1,4 +1,4 @@
-//! A request body of known length that is read piece by piece, so that it never lies in memory as a whole.
+//! Streams a request body of known length, without buffering all of it.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};

@@ -1,7 +1,7 @@
-//! What a caller may use besides requests: where it is counted, and the bytes of what is sent to a door and answered there.
+//! Token and byte quotas of a caller. This module counts request and response bytes; tokens are charged where they are computed.
 //!
-//! Both are known only when they were used, so they are taken out afterwards; who has nothing left is told to come back, and what was too
-//! much has to flow in first. Tokens are taken out where they are computed. It must never know what is asked.
+//! Usage is known only afterwards, so it is charged afterwards. A caller with an exhausted quota is refused until the overdraft
+//! has been refilled.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
-//! How often one client may ask, and telling it how it stands: a layer behind identity, in front of every route.
+//! Per-client rate limiting and its response headers, as a layer between authentication and the routes.
 //!
-//! Responsible for who counts as one client, and for which rate is its. Requests are counted by the cluster, so that a client gets no
-//! more by spreading them over nodes. What answers without a token answers without being counted. This file knows nothing of what
-//! is asked.
+//! It decides what counts as one client and which rate applies. Requests are counted cluster-wide, so spreading them over nodes
+//! gains nothing. Routes that need no token are not counted.
 //!
 //! # Source
 //! The fields `RateLimit-Limit`, `-Remaining`, `-Reset` and `-Policy`: draft-ietf-httpapi-ratelimit-headers-07.

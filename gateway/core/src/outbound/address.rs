@@ -1,7 +1,6 @@
-//! Which addresses a target may lie at: public ones, and those in networks that its settings list.
+//! Address filter for outbound calls: allows public addresses and the networks that a target's settings list.
 //!
-//! Pure. What is not known to be public is not: a range that is forgotten here keeps somebody from being called, and lets
-//! nobody be called who should not be.
+//! It fails closed: an address is public only if it is known to be, so a missing range blocks a call instead of allowing one.
 //!
 //! # Source
 //! The IANA registries of special-purpose addresses for IPv4 and IPv6 (RFC 6890 and its successors).

@@ -1,6 +1,6 @@
-//! A circuit breaker: a server that keeps failing is left alone for a while, then asked once.
+//! Circuit breaker: after repeated failures, calls to a server are refused for a while, and then one probe is sent.
 //!
-//! Pure: it is told what happened and what time it is. It never knows whom it guards.
+//! It is a pure state machine; the caller supplies outcomes and the time.
 //!
 //! ```text
 //!            FAILURES_MAX in a row            the pause is over

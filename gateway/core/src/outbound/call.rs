@@ -1,4 +1,4 @@
-//! One call and its reply, as their makers see them: what is asked, by when, and what came back, piece by piece.
+//! An outbound request with its deadline, and its streamed response.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Why a call to somebody else came to nothing, or why its target cannot be called at all.
+//! Errors of outbound calls and of target setup.
 //!
-//! Errors name targets by the operator's names. What a server or the network said about it is for the log.
+//! They identify a target by its configured name. Details from the server or the network go only to the log.
 
 use std::time::Duration;
 

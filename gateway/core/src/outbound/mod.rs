@@ -1,13 +1,12 @@
-//! Everything by which a node calls somebody else: model servers, forwarded services, webhooks, steps of workflows.
+//! The outbound HTTP client, for model servers, forwarded services, webhooks and workflow steps.
 //!
-//! Calls go to configured [`Target`]s and to nobody else. A target's name is looked up once for each connection, and the address
-//! that was checked is the address that is connected to, so that no second answer of a name server can lead elsewhere. Addresses
-//! that are not public are refused unless the target lists them; redirects are handed to the caller and never followed; time,
-//! size, repeats and calls at once are bounded. A target that keeps failing is left alone for a while. This room knows nothing
-//! of what is asked.
+//! Calls go only to configured [`Target`]s. A host name is resolved once per connection and the checked address is the one
+//! connected to, which prevents DNS rebinding. Non-public addresses are refused unless the target lists them. Redirects are
+//! returned to the caller, never followed. Time, size, retries and concurrency are limited, and each target has a circuit
+//! breaker.
 //!
 //! ```text
-//! Outbound ── target("vllm-0") ── Target ── circuit ── place ── look-up ── address rule ── connection ── Reply
+//! Outbound ── target("vllm-0") ── Target ── circuit ── permit ── DNS ── address filter ── connection ── Reply
 //! ```
 
 mod address;

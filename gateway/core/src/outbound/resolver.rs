@@ -1,7 +1,7 @@
-//! Looks a target's name up and hands on only addresses that the target may lie at.
+//! DNS resolver that returns only the addresses allowed for a target.
 //!
-//! It is asked once for each connection, by the code that then connects to what it answered: between the check and the
-//! connection nobody asks again.
+//! The connector calls it once per connection and uses its result, so no second lookup happens between the check and the
+//! connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

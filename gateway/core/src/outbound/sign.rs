@@ -1,9 +1,7 @@
-//! How a message to a target is signed, so that whoever gets it knows that it is ours, whole, and not an old one.
-//!
-//! Pure but for reading the secrets. It must never know what a message says.
+//! Signs outbound messages, so that the receiver can verify their sender, integrity and age.
 //!
 //! # Source
-//! Standard Webhooks 1.0.0, section "Signature scheme": HMAC-SHA256 over `ID.TIMESTAMP.BODY`, in base64 behind `v1,`.
+//! Standard Webhooks 1.0.0, section "Signature scheme": HMAC-SHA256 over `ID.TIMESTAMP.BODY`, in base64 after `v1,`.
 
 use std::fmt;
 use std::fs;

@@ -1,4 +1,4 @@
-//! One server that a node may call: its address, its connections, its bounds and how it has been doing.
+//! An outbound target: its URL, connections, limits and statistics.
 
 use std::error::Error as _;
 use std::fs;

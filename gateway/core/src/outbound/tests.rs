@@ -1,4 +1,4 @@
-//! Calls to real servers on loopback: what is sent, what is repeated, what is refused, what is left alone.
+//! Tests of outbound calls against servers on loopback: requests, retries, refusals and the circuit breaker.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -1,7 +1,7 @@
-//! The chapter on errors, made from the sources: every place that makes a problem, its code, its status and its hint.
+//! Generates `docs/errors.md` from the sources, with the code, status and hint of every problem.
 //!
-//! Two kinds of places are read. A call such as `Problem::bad_request("code", …).hint("…")`, also through a function that takes the code
-//! as its parameter `code`; and a type that becomes a problem, by the arms of its `code`, `hint` and `status`.
+//! It reads two patterns: calls such as `Problem::bad_request("code", …).hint("…")`, also through a function with a parameter
+//! named `code`; and the match arms of `code`, `hint` and `status` on types that convert into a problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! How the errors of the rooms below look to a caller. Kept apart from [`Problem`] so that it knows no room.
+//! Converts the errors of lower crates into problems. It is separate so that [`Problem`] itself does not refer to those crates.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use ultrakv_actors::{BudgetError, PutError, RequestError};

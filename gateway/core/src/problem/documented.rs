@@ -1,4 +1,4 @@
-//! The codes that the original system documents, and which of them stands for a problem of ours.
+//! The error codes of the original system, and the mapping from our problems to them.
 
 use axum::http::StatusCode;
 

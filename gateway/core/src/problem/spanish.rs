@@ -1,7 +1,7 @@
-//! What each kind of problem, and each fault of a task, is called in Spanish, and what its caller can do: a line of `spanish.txt` for every code, which the test of
-//! the chapter on errors holds it to. It must never know how an answer travels.
+//! Spanish messages and hints for problems and task failures. `spanish.txt` has one line per code, which the test of
+//! `docs/errors.md` checks.
 //!
-//! A text that ends in a colon goes on with the words that were made for this very request, so that no name and no figure is lost.
+//! A text that ends in a colon is followed by the request's English text, so that no name or number is lost.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

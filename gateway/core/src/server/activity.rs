@@ -1,6 +1,6 @@
-//! Which requests are in progress on a connection, and which connections of a door have none.
+//! Tracks the requests in progress on each connection, and the idle connections of a listener.
 //!
-//! The connection's task waits on [`Activity`]; the accept loop takes a victim from [`IdleList`]. Neither knows HTTP.
+//! The connection's task waits on [`Activity`]; the accept loop picks a connection to close from [`IdleList`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! One connection: HTTP/1.1, HTTP/2 or the binary protocol by its first bytes, served until it ends or its time is up.
+//! Serves one connection, detecting HTTP/1.1, HTTP/2 or the binary protocol from its first bytes.
 //!
-//! hyper's own head timer starts only after the protocol is known, so a connection that sends nothing would never meet it;
-//! the rules of time live here instead, once for both protocols.
+//! hyper's header timer starts only once the protocol is known, so it would never close a silent connection. The timeouts are
+//! therefore enforced here, for both HTTP versions.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,7 +1,7 @@
-//! What a connection is told when there is no place for it: 503, within bounds of its own.
+//! Sends a 503 to connections beyond the connection limit.
 //!
-//! At most [`REFUSALS_MAX`] connections at a time get an answer; the others are closed without one, because under a flood the
-//! courtesy would itself be the flood.
+//! At most [`REFUSALS_MAX`] connections at a time get this response. The rest are just closed, so that refusals cannot exhaust
+//! the node during a flood.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! TLS at a door: certificates from files, read again when they change, without a connection lost.
+//! TLS 1.3 for listeners, with certificates that are reloaded when their files change.
 //!
-//! A connection keeps the certificate that it began with. TLS 1.3 only. It must never know who is let in: a certificate of a client
-//! proves that it may talk to the door, a token what it may do there.
+//! Open connections keep the certificate that they started with. A client certificate only permits the connection;
+//! authorization still needs a token.
 
 use std::io;
 use std::path::{Path, PathBuf};

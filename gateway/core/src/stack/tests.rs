@@ -1,7 +1,7 @@
-//! The whole stack over real sockets, around routes that only test it.
+//! Tests of the whole middleware stack over real sockets, with test routes.
 //!
-//! Requests are written byte by byte where it matters that they are odd; nothing sleeps: a test waits for the server's answer,
-//! for the end of its connection, or for a signal from a handler.
+//! Malformed requests are written as raw bytes. No test sleeps: each waits for a response, a closed connection or a signal from
+//! a handler.
 
 mod rig;
 

@@ -1,4 +1,4 @@
-//! One connection: the greeting, then one request after the other.
+//! A binary protocol session: `HELLO`, then one request at a time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

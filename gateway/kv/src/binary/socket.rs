@@ -1,4 +1,4 @@
-//! A connection's bytes: buffered reads, vectored writes, a limit on stalls, and file descriptors from the Unix socket.
+//! Socket I/O: buffered reads, vectored writes, a stall timeout, and file descriptors from the Unix socket.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};

@@ -1,4 +1,4 @@
-//! Many blocks in one request, each with its own fate: partial success is normal.
+//! Batch reads and writes of blocks. Each block has its own result, and partial success is normal.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
-//! Which blocks are cached, on whichever node, and holding them until they are read.
+//! Looks up which blocks are cached in the cluster, and optionally leases them.
 //!
-//! An engine asks before it computes. Between the answer and the reading the blocks could be evicted; a lease prevents that.
-//! Blocks of other nodes are told from this node's directory, which costs no hop, or promised by their holders, one hop a
-//! node; no block moves.
+//! An engine looks up a prefix before computing it; a lease prevents eviction between the lookup and the read. Remote blocks
+//! are looked up in the local directory, with no network hop, or leased from their holders, with one hop per node. No block
+//! data moves.
 
 use axum::extract::{Path, State};
 use serde::{Deserialize, Serialize};

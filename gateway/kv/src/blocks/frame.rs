@@ -1,15 +1,15 @@
-//! How many blocks travel in one body: the framing of `POST /v1/kv/get` and `POST /v1/kv/put`.
+//! The body framing of `POST /v1/kv/get` and `POST /v1/kv/put`.
 //!
-//! All numbers are little-endian. A body is frames one after the other and nothing else; a reader knows each length before it
-//! reads, so nothing is searched for and nothing escaped.
+//! A body is a sequence of length-prefixed frames, with no delimiters or escaping. All numbers are little-endian.
 //!
 //! ```text
-//! found (answer of get):   status u8 · 0 u8 · 0 u16 · tokens u32 · length u64 · checksum u64 · payload
-//! offered (body of put):   flags u16 · name u16 · parent u16 · 0 u16 · tokens u32 · depth u32 · length u64 · checksum u64
+//! found (get response):    status u8 · 0 u8 · 0 u16 · tokens u32 · length u64 · checksum u64 · payload
+//! offered (put request):   flags u16 · name u16 · parent u16 · 0 u16 · tokens u32 · depth u32 · length u64 · checksum u64
 //!                          · name · parent · payload
 //! ```
-//! `status` is 1 for a block that is here and 0 for a missing one, which has neither tokens nor bytes. Flag 1 says that the
-//! checksum counts, flag 2 that there is a parent; `depth` is 0 where it is not known. Checksums are XXH3-64 of the payload. This file knows bytes only.
+//!
+//! `status` is 1 for a found block and 0 for a missing one, which has no tokens or payload. Flag 1 marks a checksum to verify,
+//! and flag 2 a parent. `depth` is 0 if unknown. Checksums are XXH3-64 of the payload.
 
 use bytes::{Buf, Bytes};
 use thiserror::Error;

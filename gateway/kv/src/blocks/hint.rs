@@ -1,6 +1,6 @@
-//! What clients say of blocks that are cached: when they will use them again.
+//! Next-use hints: a client announces when it will use cached blocks again.
 //!
-//! Hints cost a word to each holder and promise nothing.
+//! A hint costs one message to each holder and guarantees nothing.
 
 use axum::extract::State;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
-//! Blocks that a client of HTTP holds between two requests.
+//! Leases that HTTP clients hold across requests.
 //!
-//! A lease here keeps the node's own lease of each block until it ends, is released, or the client's time is up. Both the number
-//! of leases and the number of blocks under them are bounded, because a held block is memory that cannot be reused.
+//! Each one holds the node's lease on its blocks until it expires or is released. The numbers of leases and of leased blocks
+//! are limited, because the memory of a leased block cannot be reused.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,8 +1,6 @@
-//! K/V blocks by name, for inference engines: one at a time as octet streams, many at a time as frames.
+//! The HTTP block API for inference engines: single blocks as octet streams, batches as frames.
 //!
-//! The bytes of a block are opaque here: they are stored, verified and handed out, never looked into. A block cannot be changed;
-//! whoever stores a name first decides what it holds. Nothing here knows how names become keys (see [`crate::name`]) or where blocks
-//! lie.
+//! Block data is opaque and immutable; the first write of a name wins. [`crate::name`] maps names to keys.
 
 mod batch;
 mod exists;

@@ -1,4 +1,4 @@
-//! A block as an HTTP client offers it: its checks, its upload, and what became of it.
+//! Stores one block from an HTTP client: validation, upload and outcome.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};

@@ -1,8 +1,8 @@
-//! A part of a block: the header `range` of one range of bytes.
+//! Parses a `range` header with one byte range.
 //!
 //! # Source
-//! RFC 9110, section 14. A server may ignore ranges; ours ignores several ranges in one header, other units and what it cannot
-//! read, and answers the whole block, as the RFC allows.
+//! RFC 9110, section 14. As the RFC allows, multiple ranges, other units and malformed headers are ignored, and the whole block
+//! is returned.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! One block at a time, as an octet stream: read whole or in part, stored, dropped.
+//! Routes for single blocks as octet streams: read (whole or a range), store and delete.
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};

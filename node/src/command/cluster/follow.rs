@@ -1,4 +1,5 @@
-//! Waiting for a job: a bar for a person, a line for each change of state for a pipe. The job itself needs nobody to wait.
+//! Waits for a job, with a progress bar on a terminal and otherwise one line per state change. The job also runs without a
+//! waiter.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The cluster's reports as rows for people. Machines get the reports themselves.
+//! Formats cluster reports as table rows.
 
 use serde_json::Value;
 use ultrakv_cluster::{JobReport, LayoutReport, NodeId, NodeLayout};

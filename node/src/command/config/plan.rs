@@ -1,4 +1,4 @@
-//! `ultrakv config plan`: what a budget costs, as a table or as data.
+//! `ultrakv config plan`: the memory that a budget needs, as a table or as structured data.
 
 use serde::Serialize;
 use ultrakv_config::{Binds, FlagValue, Plan, PlanRequest};

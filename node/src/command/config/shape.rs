@@ -1,4 +1,4 @@
-//! Which shape to plan for: typed numbers, a model's `config.json`, the documented keys, or the built-in model.
+//! Selects the model shape to plan for: from flags, a model's `config.json`, the `kv_cache` keys, or the built-in model.
 
 use std::fs::File;
 use std::io::Read as _;

@@ -1,4 +1,4 @@
-//! Asking a node of the demo over HTTP, as any client would, and measuring the time to the first token.
+//! The demo's HTTP client, which also measures the time to the first token.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! A node of the demo: a real process of the same binary, which cannot outlive the demo.
+//! A demo node: a child process of the same binary, which cannot outlive the demo.
 //!
-//! Three things end it, so that every way out is covered: it is asked to stop and waited for; it is killed when the
-//! guard is dropped, also by a panic; and it stops by itself when its stdin closes, which the system does even when
-//! this process is killed outright. It knows one process, and nothing of the others.
+//! Normally it is asked to stop and awaited. It is killed when its guard is dropped, including on a panic. It also stops when
+//! its stdin closes, which covers the case that the demo itself is killed.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,5 +1,4 @@
-//! The demo's cluster: an authority and certificates made on the spot, nodes that found and join, one that is killed, and a folder
-//! that goes with them. It must never judge an answer.
+//! The demo's cluster: creates a CA and certificates in a temporary directory, and starts and kills nodes.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
-//! The entries that the demo writes, what each must hold, and what its doors say. It knows names and values, and nothing of who
-//! owns them.
+//! Writes the demo's entries and checks what is read back against the expected values.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What came of the demo: counts, times, and everything that was not as it must be. It must never ask anybody.
+//! The demo's results: counts, timings and failed checks.
 
 use std::time::Duration;
 

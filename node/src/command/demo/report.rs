@@ -1,4 +1,4 @@
-//! The demo's last words: tables for people, one object for machines, and what was amiss.
+//! The demo's final report, as tables or as one structured object, with the failed checks.
 
 use serde::Serialize;
 use serde_json::Value;

@@ -1,7 +1,7 @@
-//! The demo's story: three nodes, a beginning computed once and reused by all, a node that is killed, one that is added.
+//! The cluster scenario: three nodes reuse a prefix that one computed, one node is killed, and another is added.
 //!
-//! Every answer over a stored beginning is held against the same request computed with the cache off, and every entry against
-//! what was written. It knows requests and figures, and nothing of processes or tables.
+//! Every response that reuses the prefix is compared with the same request with the cache off, and every entry with what was
+//! written.
 
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
-//! The second story: the business services at the doors of three nodes. Each that writes is asked the same twice and then something
-//! else, so that it shows what the cache saves; then everything that each door documents is asked for.
-//!
-//! It knows the order of the story, and nothing of what is asked.
+//! The services scenario, on three nodes. Each service that generates text gets the same request twice and then a different
+//! one, to show what the cache saves. Then every documented route is called.
 
 mod doors;
 mod report;

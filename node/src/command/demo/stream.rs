@@ -1,5 +1,4 @@
-//! Requests without pause through the nodes that stay, while another is killed. It counts what happens before and after, and must
-//! never judge it.
+//! Sends continuous requests through the surviving nodes while another is killed, and counts the results before and after.
 
 use std::time::Duration;
 

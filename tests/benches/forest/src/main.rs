@@ -1,6 +1,6 @@
-//! Prefix forest beside dynamo-kv-router's `RadixTree`: one thread, the same seeded requests, keys already
-//! computed for both, rounds in turn, medians. For every request: query the whole chain, then store what
-//! was missing. Exits non-zero when ours is slower at anything that it measures, or when answers differ.
+//! Benchmarks the prefix forest against dynamo-kv-router's `RadixTree`: one thread, the same seeded requests, precomputed keys,
+//! alternating rounds, medians. Each request queries its whole chain and then stores the missing blocks. Exits non-zero if the
+//! forest is slower in any measurement or the results differ.
 
 mod workload;
 

@@ -1,5 +1,4 @@
-//! A seeded workload of chained requests: shared system prompts, documents, conversations that go on.
-//! It makes numbers only; which index stores them is not its business.
+//! A seeded workload of block chains: shared system prompts, documents and multi-turn conversations.
 
 use ultrakv_cache::BlockKey;
 

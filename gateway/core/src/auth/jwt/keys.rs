@@ -1,4 +1,4 @@
-//! Public keys and the one algorithm that each may be used with. Shared secrets are none of them.
+//! JWT public keys, each bound to one algorithm. Shared secrets are not supported.
 
 use std::path::PathBuf;
 

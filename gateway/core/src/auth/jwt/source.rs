@@ -1,7 +1,7 @@
-//! Where the keys of an issuer come from: a file, or the address that the issuer publishes them at.
+//! Loads a JWT issuer's keys from a file or a JWKS URL.
 //!
-//! Keys that were fetched stay while the address does not answer, and are fetched again now and then, or when a token names a key
-//! that is not among them; however many such tokens come, the issuer is asked once in [`PAUSE`].
+//! Fetched keys stay in use while the URL is unreachable. They are refreshed periodically and when a token names an unknown
+//! key, but such tokens cause at most one fetch per [`PAUSE`].
 
 use std::fmt;
 use std::path::PathBuf;

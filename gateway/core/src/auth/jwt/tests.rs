@@ -1,4 +1,4 @@
-//! Tokens of another house: the right one, and every way to forge one that is known by a name.
+//! Tests of JWT verification: a valid token, and the well-known forgeries.
 
 mod issuer;
 

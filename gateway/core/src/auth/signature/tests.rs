@@ -1,4 +1,4 @@
-//! Signed requests, and each part of one changed.
+//! Tests of signed requests, including tampering with each signed part.
 
 use axum::http::HeaderValue;
 use http_body_util::BodyExt as _;

@@ -1,4 +1,4 @@
-//! A door with routes of the tests' own, and a client that writes bytes.
+//! Test fixture: a listener with test routes, and a client that writes raw bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! The services' doors of all nodes, asked as any client asks them. It must never know what is asked, nor judge an answer.
+//! HTTP client for the service listeners of all demo nodes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What came of the services, for people and for machines. It must never ask anybody.
+//! The report of the services scenario, as tables or as one structured object.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! What the cache saves the services that have the model write: a request, the same again at this and at another node, and one about
-//! something else, which shares only what all prompts of the service begin with.
+//! Measures cache reuse for the services that generate text: a request, the same one at this and at another node, and a
+//! different one that shares only the service's prompt prefix.
 
 use std::time::Duration;
 

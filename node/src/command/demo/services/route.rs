@@ -1,8 +1,7 @@
-//! What a door says that it can be asked, and a good request for each of it, made out of its own description. Pure: it must never ask
-//! anybody.
+//! Builds a valid request for each route of a listener from its OpenAPI document, without I/O.
 //!
-//! A required field gets its example, or else the plainest value that keeps its schema; whatever else has an example gets that. What a path
-//! names (`{task_id}`) was made by an earlier request, whose answer told its name.
+//! A field gets its example; a required field without one gets the simplest value that fits its schema. Path parameters such as
+//! `{task_id}` come from earlier responses.
 
 use std::collections::BTreeMap;
 

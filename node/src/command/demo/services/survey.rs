@@ -1,5 +1,5 @@
-//! Everything that the services' doors document, asked for real: each path once, at one node after the other, so that what one node made is
-//! found, used and deleted through the others.
+//! Calls each documented path of the service listeners once. Calls rotate over the nodes, so that what one node creates is
+//! read, used and deleted through the others.
 
 use reqwest::StatusCode;
 use serde::Serialize;

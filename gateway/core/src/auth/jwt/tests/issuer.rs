@@ -1,4 +1,4 @@
-//! Keys from an address: a real server of an issuer on loopback, which changes its keys, fails, goes away and comes back.
+//! Tests of key fetching against a JWKS server on loopback that rotates its keys, fails, stops and restarts.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
