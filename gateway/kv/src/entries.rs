@@ -136,8 +136,8 @@ async fn get_entry(
 
 /// Writes an entry.
 ///
-/// `if-none-match: *` writes only if the entry does not exist, `if-match: *` only if it does, and `if-match: "VERSION"` only if it
-/// has that version. The error `outcome_unknown` means that the write may have been applied: read before writing again.
+/// `if-none-match: *` writes only if the entry does not exist, `if-match: *` only if it does, and `if-match: "VERSION"` only
+/// if it has that version. The error `outcome_unknown` means that the write may have been applied: read before writing again.
 #[utoipa::path(
     put,
     path = "/v1/kv/entries/{key}",

@@ -81,7 +81,7 @@ pub struct TargetReport {
     /// Its base URL.
     #[schema(example = "http://10.0.0.7:8000/")]
     pub url: String,
-    /// Circuit breaker state. `closed`: calls are sent. `open`: calls are refused after failures. `probing`: one trial call is sent.
+    /// `closed`: calls are sent. `open`: calls are refused after repeated failures. `probing`: one trial call is sent.
     #[schema(value_type = String, example = "closed")]
     pub circuit: Circuit,
     /// Milliseconds until the next call is allowed; 0 if it is allowed now.
