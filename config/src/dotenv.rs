@@ -1,8 +1,7 @@
-//! A file of environment variables: `NAME=value`, one a line.
+//! Parser for `.env` files: one `NAME=value` per line.
 //!
-//! As in the files that container runtimes and shells share: `#` begins a comment, `export` may stand before a name,
-//! and one pair of quotes around a value is taken off. Nothing is expanded, because a value that contains `$` should
-//! mean itself.
+//! As in shells and container runtimes, `#` starts a comment, `export` may precede a name, and one pair of quotes around a
+//! value is removed. Nothing is expanded, so `$` is literal.
 
 use crate::problem::{Origin, Problem};
 
@@ -59,7 +58,7 @@ fn read_line(line: &str) -> Result<(String, String), &'static str> {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     {
-        return Err("the text before `=` is not a variable's name");
+        return Err("the text before `=` is not a valid variable name");
     }
     Ok((name.to_owned(), read_value(value.trim())?.to_owned()))
 }
@@ -124,7 +123,7 @@ mod tests {
             told,
             [
                 "the line has no `=`",
-                "the text before `=` is not a variable's name",
+                "the text before `=` is not a valid variable name",
                 "the quote is not closed",
                 "there is text after the closing quote",
             ]

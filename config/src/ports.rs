@@ -1,7 +1,7 @@
-//! The one table of ports: which door stands where unless the operator says otherwise.
+//! The default ports.
 //!
-//! It must never know who listens on them. Ports that popular neighbours of a cache already occupy are refused when
-//! this file is compiled, so that a node can be started beside Redis, Prometheus or a model server without a clash.
+//! Compile-time assertions keep them clear of the ports of Redis, Prometheus and common model servers, so that a node can run
+//! beside those.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -56,13 +56,16 @@ const _: () = {
         while foreign < FOREIGN.len() {
             assert!(
                 OURS[ours] != FOREIGN[foreign],
-                "one of our ports belongs to somebody else"
+                "a default port is commonly used by another program"
             );
             foreign += 1;
         }
         let mut other = ours + 1;
         while other < OURS.len() {
-            assert!(OURS[ours] != OURS[other], "two of our doors share a port");
+            assert!(
+                OURS[ours] != OURS[other],
+                "two listeners share a default port"
+            );
             other += 1;
         }
         ours += 1;

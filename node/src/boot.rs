@@ -1,7 +1,7 @@
-//! The way up: settings, log, addresses, model, actors, cluster, doors, in this order, each needing only those before it.
+//! Node startup, in dependency order: settings, log, addresses, model, actors, cluster, listeners.
 //!
-//! It decides nothing that a setting does not say. Addresses are held first, and certificates, ports and folders of a member are
-//! looked at, so that what is wrong is told before a model is read; nothing listens before everything behind it works.
+//! Addresses are bound first, and a member's certificates, ports and directories are checked, so that errors are reported
+//! before the model loads. No request is accepted until everything behind the listeners works.
 
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ fn closed(error: &StartError) -> Failure {
     };
     Failure {
         status,
-        ..Failure::caused("opening the doors", error).hint(error.hint())
+        ..Failure::caused("opening the listeners", error).hint(error.hint())
     }
 }
 
@@ -145,7 +145,7 @@ async fn model(settings: &Settings) -> Result<Option<Engine>, Failure> {
     if servers.is_empty() {
         return load_model(settings).await.map(Some);
     }
-    tracing::info!(?servers, "servers of others answer for the model");
+    tracing::info!(?servers, "using remote model servers");
     Ok(None)
 }
 
@@ -181,7 +181,9 @@ async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
         "the model is loaded"
     );
     if info.reference {
-        tracing::info!("this is the seeded reference model: real arithmetic, text without meaning");
+        tracing::info!(
+            "using the seeded reference model: the computation is real, but its text is meaningless"
+        );
     }
     Ok(engine)
 }

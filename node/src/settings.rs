@@ -1,6 +1,4 @@
-//! From the command line to loaded settings: which files, which variables, which flags.
-//!
-//! What a setting means is decided in `config`; this only hands over what was typed.
+//! Collects the files, variables and flags of a command line, and loads the settings from them through `config`.
 
 use std::ffi::OsString;
 
@@ -73,7 +71,7 @@ fn flags(arguments: &SettingsArguments) -> Result<Vec<FlagValue>, Failure> {
         let Some((key, value)) = pair.split_once('=') else {
             let message = format!("--set {pair}: there is no `=`");
             return Err(Failure::new(Status::Usage, message)
-                .hint("write a key and its value, such as `--set cache.bytes_max=2GiB`"));
+                .hint("give a key and its value, such as `--set cache.bytes_max=2GiB`"));
         };
         flags.push(flag(key.trim(), value, "--set"));
     }

@@ -1,8 +1,8 @@
-//! The way down: who may ask for it, in what order the rooms close, and how long they are waited for.
+//! Graceful shutdown: signals, order and timeouts.
 //!
-//! Unready first, then a member's slots go to other members while the doors are still open, so that no request meets a node
-//! that neither owns nor forwards; then, once load balancers had time to see it, no new connections, the requests that have
-//! begun, and the actors. A second request ends the process at once, because somebody who asks twice does not want to wait.
+//! The node first reports not ready. A member then hands over its slots while the listeners are still open, so that every
+//! request is served or forwarded. Once load balancers have had time to notice, it stops accepting connections, finishes the
+//! requests in progress and stops the actors. A second signal exits at once.
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -88,7 +88,7 @@ pub(crate) async fn close(
     tokio::select! {
         outcome = close_in_order(running, grace) => outcome,
         name = interrupts.next() => {
-            tracing::warn!(signal = name, "a second signal: ending now");
+            tracing::warn!(signal = name, "received a second signal: exiting now");
             Err(Failure::told(Status::Failed))
         }
     }
@@ -113,13 +113,13 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
             tracing::warn!(
                 handed_over,
                 kept,
-                "some slots were not handed over: others serve them once this node's tenure has run out"
+                "some slots were not handed over: other members take them over when this node's tenure expires"
             );
         }
     } else if aside.kept > 0 && cluster.status().members.len() > 1 {
         tracing::warn!(
             kept = aside.kept,
-            "no other member is up to take this node's slots: entries that only it has are lost"
+            "no other member is up to take this node's slots: entries that only it holds are lost"
         );
     }
     // Whoever spreads requests sends them here until it has looked at `/readyz` again.

@@ -1,7 +1,6 @@
-//! Clusters of real processes, as their users and operators meet them: any node answers, one may die, one may come, one may go,
-//! and strangers stay outside.
+//! Tests of clusters of real processes: any node serves requests, nodes fail, join and leave, and untrusted nodes are rejected.
 //!
-//! One cluster at a time: several on one small machine would measure the machine.
+//! Only one cluster runs at a time, because several would overload a small machine.
 
 #![expect(
     clippy::panic,
@@ -33,7 +32,7 @@ const FAILS_OVER_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 const PROCESS: &str = "/api/v1/kv-cache/process";
 /// What a node logs when it starts in a cluster that cannot fail over.
-const NO_FAILOVER: &str = "no failover is promised";
+const NO_FAILOVER: &str = "failover is not guaranteed";
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 

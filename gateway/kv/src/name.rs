@@ -1,8 +1,7 @@
-//! What a client calls a block or an entry: any text or bytes, within bounds.
+//! Client-chosen names of blocks and entries: any text or bytes, up to a length limit.
 //!
-//! A name means something only to the client that chose it. A block's is turned into a key under the caller's domain, so two
-//! services that choose one name have two blocks, and no name reaches a block of the process path; an entry's is looked up
-//! inside that domain.
+//! A block's name is hashed into a key under the caller's domain, so equal names in different domains are different blocks, and
+//! no name can address a block of the generation path. An entry's name is looked up within that domain.
 
 use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
@@ -72,7 +71,7 @@ pub fn check(name: &[u8], param: &str) -> Result<(), Problem> {
         return Ok(());
     }
     let told = format!(
-        "a name has 1 to {NAME_BYTES_MAX} bytes, this one has {}",
+        "a name must be 1 to {NAME_BYTES_MAX} bytes, this one has {}",
         name.len()
     );
     Err(Problem::bad_request("name_invalid", told)
@@ -93,7 +92,8 @@ impl FromRequestParts<KvState> for Scope {
             None => None,
             Some(Ok(salt)) if salt.len() <= SALT_BYTES_MAX => Some(salt),
             Some(_) => {
-                let told = format!("a salt is visible ASCII of at most {SALT_BYTES_MAX} bytes");
+                let told =
+                    format!("a salt must be visible ASCII of at most {SALT_BYTES_MAX} bytes");
                 return Err(Problem::bad_request("salt_invalid", told)
                     .hint("use a digest of the salt")
                     .param(SALT));

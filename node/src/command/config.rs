@@ -1,4 +1,4 @@
-//! `ultrakv config`: settings checked, shown, planned with and described, without starting anything.
+//! `ultrakv config`: checks and shows settings, plans capacity and prints the schema, without starting a node.
 
 mod plan;
 mod shape;
@@ -58,7 +58,7 @@ fn told(problems: &[Problem], warnings: &[Warning]) -> String {
         count => format!("{count} {noun}s"),
     };
     lines.push(match (problems.len(), warnings.len()) {
-        (0, 0) => "the settings are in order".to_owned(),
+        (0, 0) => "the settings are valid".to_owned(),
         (0, warned) => format!(
             "the settings are usable, with {}",
             plural(warned, "warning")

@@ -1,4 +1,4 @@
-//! `ultrakv health`: is the node well, and with `--ready`, should it be sent requests?
+//! `ultrakv health`: checks a node's health or, with `--ready`, its readiness.
 
 use crate::args::{ClientArguments, HealthArguments};
 use crate::client::{NodeClient, read_token};
@@ -30,7 +30,7 @@ pub(super) async fn run(arguments: &HealthArguments) -> Result<(), Failure> {
     }
     Err(Failure::new(
         Status::Unhealthy,
-        format!("{base}{path} answered {}: {said}", answer.status),
+        format!("{base}{path} returned {}: {said}", answer.status),
     ))
 }
 

@@ -1,4 +1,4 @@
-//! `ultrakv quota`: what services may use of the cache, and what they use.
+//! `ultrakv quota`: sets and shows the services' cache quotas and usage.
 
 use reqwest::Url;
 use serde_json::{Value, json};
@@ -52,7 +52,7 @@ fn path(service: &str) -> Result<String, Failure> {
         (Some(url), Some(())) => Ok(url.path().to_owned()),
         _ => Err(Failure::new(
             Status::Usage,
-            format!("{service}: is no name"),
+            format!("{service}: is not a valid service name"),
         )),
     }
 }

@@ -1,5 +1,5 @@
-//! One client: it asks its service, thinks for a while, and asks again, or floods. A node that does not answer is left for the next; to
-//! one that says when it has time it comes back then, with the same question. It must never know what is asked.
+//! One simulated client, which sends requests with think time between them, or floods. It moves to the next node if one does
+//! not respond, and repeats a refused request after its `Retry-After`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -149,8 +149,8 @@ impl Client {
                     sleep(after).await;
                     continue;
                 }
-                End::Refused => bail!("{name} has reached a limit before anything is measured"),
-                End::Failed(why) => bail!("{name} does not answer: {why}"),
+                End::Refused => bail!("{name} hit a limit before the measurement began"),
+                End::Failed(why) => bail!("{name} does not respond: {why}"),
             };
             match said {
                 Said::Done(_) => return Ok(()),
@@ -159,7 +159,7 @@ impl Client {
             }
             sleep(LOOK_EVERY).await;
         }
-        bail!("{name} does not finish what it is asked for")
+        bail!("{name} does not finish its task")
     }
 
     /// Asks and thinks until the time is up. What was ordered is looked after before the next order.

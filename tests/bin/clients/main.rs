@@ -1,8 +1,7 @@
-//! `ultrakv-clients`: many clients of the business services at the services' own doors, each with a token of its own, and one service
-//! whose clients flood if they are told to. It measures from outside, over HTTP, as clients would; of the nodes it knows what they
-//! announce.
+//! `ultrakv-clients`: HTTP load generator for the business services. Each client has its own token, and the clients of one
+//! service can flood. Node addresses come from the announce files.
 //!
-//! Before anything is measured, every node answers once for every service; then a first line is printed.
+//! Before measuring, it calls every service on every node once and then prints a first line.
 
 #![expect(
     clippy::disallowed_methods,
@@ -69,7 +68,7 @@ async fn main() -> Result<()> {
     for service in &SERVICES {
         let mut clients = clients.iter();
         let first = clients.find(|client| client.service.name == service.name);
-        let first = first.with_context(|| format!("no token is for {}", service.name))?;
+        let first = first.with_context(|| format!("no token for {}", service.name))?;
         first.clone().warm().await?;
     }
     println!("{}", json!({"clients": clients.len()}));
@@ -79,7 +78,7 @@ async fn main() -> Result<()> {
     let flooding = flooding.filter(|client| is_flooding(client.service.name));
     let flooding = u32::try_from(flooding.count())?;
     if arguments.flood.is_some() && flooding == 0 {
-        bail!("no client is of the service that shall flood");
+        bail!("no client belongs to the service that should flood");
     }
     let every = Duration::from_secs(60) * flooding / arguments.flood_per_minute.max(1);
     let began = Instant::now();
@@ -151,7 +150,7 @@ fn clients(arguments: &Arguments) -> Result<Vec<Client>> {
 fn door(announced: &Value, service: &str) -> Result<String> {
     let door = announced.pointer(&format!("/services/{service}"));
     let door = door.and_then(Value::as_str).map(str::to_owned);
-    door.with_context(|| format!("a node has no door for {service}"))
+    door.with_context(|| format!("a node has no listener for {service}"))
 }
 
 fn read(path: &Path) -> Result<String> {

@@ -1,4 +1,4 @@
-//! What clients of each business service ask for, and what its answers tell of the cache. It must never know who asks, nor when.
+//! The requests that clients send to each business service, and the cache information in its responses.
 
 use serde_json::{Value, json};
 
@@ -115,7 +115,7 @@ impl Service {
         };
         match answer.pointer(place).and_then(Value::as_bool) {
             Some(found) => Said::Done(Some(found)),
-            None => Said::Odd("an answer told nothing of the cache".to_owned()),
+            None => Said::Odd("a response had no cache information".to_owned()),
         }
     }
 }

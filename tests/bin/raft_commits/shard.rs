@@ -1,4 +1,4 @@
-//! One shard that tells of blocks: new ones at one end, the oldest dropped at the other.
+//! A simulated shard that reports new blocks and removes its oldest ones.
 
 use std::time::Duration;
 
@@ -105,7 +105,7 @@ impl Shard {
         self.next += 1;
         Ok(Change::Add {
             place: self.place(block),
-            form: Form::new(Tier::Host, 0).context("no form")?,
+            form: Form::new(Tier::Host, 0).context("invalid block form")?,
         })
     }
 

@@ -1,8 +1,8 @@
-//! What keeps web pages away from a door that asks for no token.
+//! Protects listeners without authentication from cross-site requests and DNS rebinding.
 //!
-//! A loopback door trusts whoever can reach it, and a browser on the same machine can. A page from elsewhere reaches it either
-//! directly, and then the browser says where the page is from, or under a name that it pointed at this machine (DNS rebinding),
-//! and then the request names a host that is not this machine. Programs send neither and are not concerned.
+//! A loopback listener trusts every local client, including a browser. A foreign page that calls it directly is recognized by
+//! the origin that the browser sends. One that uses DNS rebinding is recognized by a host name that is not local. Other clients
+//! send neither and are unaffected.
 //!
 //! # Source
 //! RFC 9110, section 7.4 (rejecting misdirected requests); Fetch standard, `Origin` and `Sec-Fetch-Site`.
@@ -22,15 +22,15 @@ use crate::problem::Problem;
 pub fn check(request: &Parts, welcome: &[String]) -> Result<(), Problem> {
     let Some(host) = host(request) else {
         return Err(
-            Problem::bad_request("host_missing", "the request names no valid host")
-                .hint("send one header host, as HTTP/1.1 asks"),
+            Problem::bad_request("host_missing", "the request has no valid host header")
+                .hint("send exactly one host header, as HTTP/1.1 requires"),
         );
     };
     if !is_this_machine(host.host()) {
         return Err(Problem::new(
             StatusCode::MISDIRECTED_REQUEST,
             "host_foreign",
-            "without a token file this door answers only under the names of this machine",
+            "without a token file, this listener accepts only loopback host names",
         )
         .hint("use localhost, 127.0.0.1 or [::1], or configure auth.token_file"));
     }
@@ -38,9 +38,9 @@ pub fn check(request: &Parts, welcome: &[String]) -> Result<(), Problem> {
         return Err(Problem::new(
             StatusCode::FORBIDDEN,
             "cross_site",
-            "without a token file this door does not answer pages of other sites",
+            "without a token file, this listener refuses cross-site requests",
         )
-        .hint("call from a program or from a page of this door, or configure auth.token_file"));
+        .hint("call it from a program or a same-origin page, or configure auth.token_file"));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! What a caller may use besides requests: where it is counted, and the bytes of what is sent to a door and answered there.
+//! Token and byte quotas of a caller. This module counts request and response bytes; tokens are charged where they are computed.
 //!
-//! Both are known only when they were used, so they are taken out afterwards; who has nothing left is told to come back, and what was too
-//! much has to flow in first. Tokens are taken out where they are computed. It must never know what is asked.
+//! Usage is known only afterwards, so it is charged afterwards. A caller with an exhausted quota is refused until the overdraft
+//! has been refilled.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -62,9 +62,9 @@ pub(crate) async fn weigh(counting: &Arc<dyn Counting>, request: Request, next: 
 /// 429, with the time after which something is there again.
 fn used_up(wait: Duration) -> Problem {
     let seconds = wait.as_millis().div_ceil(1_000);
-    let told = "the bytes that this proof may have sent and answered are used up";
+    let told = "this credential's quota of request and response bytes is used up";
     Problem::new(StatusCode::TOO_MANY_REQUESTS, "quota_used_up", told)
-        .hint("Retry after the time in Retry-After, or ask the operator for a larger quota.")
+        .hint("retry after the time in Retry-After, or ask the operator for a larger quota")
         .retry_after(u32::try_from(seconds).unwrap_or(u32::MAX).max(1))
 }
 

@@ -1,8 +1,7 @@
-//! How often one client may ask, and telling it how it stands: a layer behind identity, in front of every route.
+//! Per-client rate limiting and its response headers, as a layer between authentication and the routes.
 //!
-//! Responsible for who counts as one client, and for which rate is its. Requests are counted by the cluster, so that a client gets no
-//! more by spreading them over nodes. What answers without a token answers without being counted. This file knows nothing of what
-//! is asked.
+//! It decides what counts as one client and which rate applies. Requests are counted cluster-wide, so spreading them over nodes
+//! gains nothing. Routes that need no token are not counted.
 //!
 //! # Source
 //! The fields `RateLimit-Limit`, `-Remaining`, `-Reset` and `-Policy`: draft-ietf-httpapi-ratelimit-headers-07.
@@ -262,10 +261,10 @@ pub async fn hold(State(gate): State<RateGate>, request: Request, next: Next) ->
 
 /// 429, with the time after which one more request is within the rate.
 fn beyond(rate: Rate, allowance: Allowance) -> Problem {
-    let told = format!("the rate of {rate} is used up");
+    let told = format!("the rate limit of {rate} is exceeded");
     let wait = u32::try_from(seconds(allowance.wait_ms)).unwrap_or(u32::MAX);
     let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", told)
-        .hint("come back after the time in Retry-After; every answer says in RateLimit-Remaining how many requests are left")
+        .hint("retry after the time in Retry-After; RateLimit-Remaining in every response shows how many requests are left")
         .retry_after(wait.max(1));
     let headers = standing(rate, allowance);
     headers.iter().fold(problem, |problem, (name, value)| {

@@ -1,7 +1,7 @@
-//! Looks a target's name up and hands on only addresses that the target may lie at.
+//! DNS resolver that returns only the addresses allowed for a target.
 //!
-//! It is asked once for each connection, by the code that then connects to what it answered: between the check and the
-//! connection nobody asks again.
+//! The connector calls it once per connection and uses its result, so no second lookup happens between the check and the
+//! connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(super) struct Resolver {
 
 /// The name stands for addresses only that the target may not lie at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the name stands for no address that this target may lie at")]
+#[error("the host name resolves to no address that is allowed for this target")]
 pub(super) struct Forbidden;
 
 impl Resolver {

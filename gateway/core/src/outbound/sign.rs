@@ -1,9 +1,7 @@
-//! How a message to a target is signed, so that whoever gets it knows that it is ours, whole, and not an old one.
-//!
-//! Pure but for reading the secrets. It must never know what a message says.
+//! Signs outbound messages, so that the receiver can verify their sender, integrity and age.
 //!
 //! # Source
-//! Standard Webhooks 1.0.0, section "Signature scheme": HMAC-SHA256 over `ID.TIMESTAMP.BODY`, in base64 behind `v1,`.
+//! Standard Webhooks 1.0.0, section "Signature scheme": HMAC-SHA256 over `ID.TIMESTAMP.BODY`, in base64 after `v1,`.
 
 use std::fmt;
 use std::fs;
@@ -64,11 +62,13 @@ impl Secrets {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let secrets: Option<Vec<hmac::Key>> = lines.map(secret).collect();
         let secrets = secrets.ok_or_else(|| {
-            "a line of it is not `whsec_` and 24 to 64 bytes in base64".to_owned()
+            "a line is not `whsec_` followed by 24 to 64 bytes in base64".to_owned()
         })?;
         match secrets.len() {
             1..=SECRETS_MAX => Ok(Self(secrets)),
-            count => Err(format!("it holds {count} secrets, not 1 to {SECRETS_MAX}")),
+            count => Err(format!(
+                "it contains {count} secrets, expected 1 to {SECRETS_MAX}"
+            )),
         }
     }
 

@@ -1,7 +1,7 @@
-//! The chapter on errors, made from the sources: every place that makes a problem, its code, its status and its hint.
+//! Generates `docs/errors.md` from the sources, with the code, status and hint of every problem.
 //!
-//! Two kinds of places are read. A call such as `Problem::bad_request("code", …).hint("…")`, also through a function that takes the code
-//! as its parameter `code`; and a type that becomes a problem, by the arms of its `code`, `hint` and `status`.
+//! It reads two patterns: calls such as `Problem::bad_request("code", …).hint("…")`, also through a function with a parameter
+//! named `code`; and the match arms of `code`, `hint` and `status` on types that convert into a problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -200,7 +200,7 @@ impl Makers {
         let former = self.0.insert(name.clone(), maker);
         assert!(
             former.is_none(),
-            "calls of `{name}` could mean two functions that make problems: rename one"
+            "two functions that build problems are named `{name}`: rename one"
         );
     }
 }
@@ -463,7 +463,7 @@ fn the_chapter_on_errors_is_what_the_sources_say() {
     let silent: Vec<&String> = silent.map(|(code, _)| code).collect();
     assert!(
         silent.is_empty(),
-        "say in a hint what the caller can do about {silent:?}"
+        "add a hint that says what the caller can do about {silent:?}"
     );
     let (chapter, path) = (chapter(&kinds), root().join(CHAPTER));
     if std::env::var_os(WRITE).is_some() {

@@ -1,7 +1,7 @@
-//! One connection: HTTP/1.1, HTTP/2 or the binary protocol by its first bytes, served until it ends or its time is up.
+//! Serves one connection, detecting HTTP/1.1, HTTP/2 or the binary protocol from its first bytes.
 //!
-//! hyper's own head timer starts only after the protocol is known, so a connection that sends nothing would never meet it;
-//! the rules of time live here instead, once for both protocols.
+//! hyper's header timer starts only once the protocol is known, so it would never close a silent connection. The timeouts are
+//! therefore enforced here, for both HTTP versions.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -92,7 +92,7 @@ pub(crate) async fn serve(
         }
         Ok(stream) => speak(stream, peer, plan, activity, head_by).await,
         Err(error) => {
-            tracing::debug!(door = plan.name, %peer, %error, "no TLS with a client");
+            tracing::debug!(door = plan.name, %peer, %error, "TLS handshake with a client failed");
             metrics::counter!("ultrakv_tls_failed_total", "door" => plan.name).increment(1);
         }
     }

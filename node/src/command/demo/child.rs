@@ -1,8 +1,7 @@
-//! A node of the demo: a real process of the same binary, which cannot outlive the demo.
+//! A demo node: a child process of the same binary, which cannot outlive the demo.
 //!
-//! Three things end it, so that every way out is covered: it is asked to stop and waited for; it is killed when the
-//! guard is dropped, also by a panic; and it stops by itself when its stdin closes, which the system does even when
-//! this process is killed outright. It knows one process, and nothing of the others.
+//! Normally it is asked to stop and awaited. It is killed when its guard is dropped, including on a panic. It also stops when
+//! its stdin closes, which covers the case that the demo itself is killed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -95,7 +94,7 @@ impl DemoNode {
         } = place;
         let file = |ending: &str| folder.join(format!("{name}.{ending}"));
         let (announce, log) = (file("json"), file("log"));
-        let cannot = |error: std::io::Error| Failure::caused("starting a node of the demo", &error);
+        let cannot = |error: std::io::Error| Failure::caused("starting a demo node", &error);
         let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
         command
             .args(["start", "--stop-with-stdin"])
@@ -160,13 +159,13 @@ impl DemoNode {
         let deadline = self.clock.deadline(READY_WITHIN);
         loop {
             let read = Announcement::read(&self.announce)
-                .map_err(|error| Failure::caused("reading what a node announced", &error))?;
+                .map_err(|error| Failure::caused("reading a node's announce file", &error))?;
             if let Some(announced) = read {
                 self.announced = announced;
                 return Ok(());
             }
             if let Some(status) = self.ended() {
-                return Err(self.failure(&format!("ended before it was ready ({status})")));
+                return Err(self.failure(&format!("exited before it was ready ({status})")));
             }
             if deadline.passed(self.clock.now()) {
                 let limit = humantime::format_duration(READY_WITHIN);
@@ -185,7 +184,7 @@ impl DemoNode {
     /// Where other nodes reach it, once it is ready.
     pub(super) fn seed(&self) -> Result<SocketAddr, Failure> {
         let told = self.announced.cluster;
-        told.ok_or_else(|| self.failure("announced no address for other nodes"))
+        told.ok_or_else(|| self.failure("announced no cluster address"))
     }
 
     /// How the process ended, if it did.
@@ -229,7 +228,7 @@ impl DemoNode {
             }
             if deadline.passed(self.clock.now()) {
                 let limit = humantime::format_duration(STOP_WITHIN);
-                return Err(self.failure(&format!("did not stop within {limit} and is killed")));
+                return Err(self.failure(&format!("did not stop within {limit} and was killed")));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         };

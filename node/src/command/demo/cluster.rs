@@ -1,5 +1,4 @@
-//! The demo's cluster: an authority and certificates made on the spot, nodes that found and join, one that is killed, and a folder
-//! that goes with them. It must never judge an answer.
+//! The demo's cluster: creates a CA and certificates in a temporary directory, and starts and kills nodes.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -77,13 +76,16 @@ impl Folder {
                 Ok(()) => return Ok(Self(path)),
                 Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
                 Err(error) => {
-                    let message = format!("{}: cannot be made: {error}", path.display());
+                    let message = format!("{}: cannot be created: {error}", path.display());
                     return Err(Failure::new(Status::Failed, message));
                 }
             }
         }
-        let message = format!("{}: is full of folders of earlier demos", base.display());
-        Err(Failure::new(Status::Failed, message).hint("remove its ultrakv-demo-* folders"))
+        let message = format!(
+            "{}: has too many directories from earlier demos",
+            base.display()
+        );
+        Err(Failure::new(Status::Failed, message).hint("remove its ultrakv-demo-* directories"))
     }
 }
 
@@ -92,7 +94,7 @@ impl DemoCluster {
     pub(super) fn new(clock: &Clock, model: Option<&Path>) -> Result<Self, Failure> {
         let folder = Folder::make()?;
         let name = ClusterName::parse(NAME)
-            .ok_or_else(|| Failure::new(Status::Failed, "the demo's cluster has no name"))?;
+            .ok_or_else(|| Failure::new(Status::Failed, "the demo's cluster name is invalid"))?;
         certs::make_authority(&folder.0.join("ca"), name, false, clock.unix())?;
         Ok(Self {
             nodes: Vec::new(),
@@ -200,7 +202,7 @@ impl DemoCluster {
     pub(super) async fn settled(&self) -> Result<LayoutReport, Failure> {
         let running = self.nodes.iter().filter(|node| !node.killed).count();
         let asked = self.nodes.iter().find(|node| !node.killed);
-        let asked = asked.ok_or_else(|| Failure::new(Status::Failed, "no node runs"))?;
+        let asked = asked.ok_or_else(|| Failure::new(Status::Failed, "no node is running"))?;
         let asker = Asker::new(&asked.name, &asked.announced, &self.clock)?;
         let mut wait = SETTLES.begin(self.clock.now());
         loop {
@@ -224,7 +226,7 @@ impl DemoCluster {
             }
             if let Some(status) = node.ended() {
                 let told = failure.message.as_deref().unwrap_or("the demo failed");
-                let shown = node.failure(&format!("ended by itself ({status})"));
+                let shown = node.failure(&format!("exited unexpectedly ({status})"));
                 let shown = shown.message.unwrap_or_default();
                 return Failure {
                     message: Some(format!("{told}\n{shown}")),
@@ -240,7 +242,7 @@ impl DemoCluster {
         loop {
             for node in self.nodes.iter_mut().filter(|node| !node.killed) {
                 if let Some(status) = node.ended() {
-                    return node.failure(&format!("ended by itself ({status})"));
+                    return node.failure(&format!("exited unexpectedly ({status})"));
                 }
             }
             tokio::time::sleep(LOOK_EVERY).await;

@@ -1,5 +1,4 @@
-//! The entries that the demo writes, what each must hold, and what its doors say. It knows names and values, and nothing of who
-//! owns them.
+//! Writes the demo's entries and checks what is read back against the expected values.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -163,7 +162,7 @@ impl Held {
             None if value.is_empty() => Ok(()),
             None => Err(Amiss::Wrong(format!("the entry {name} is lost"))),
             Some(found) => Err(Amiss::Wrong(format!(
-                "the entry {name} is {found:?}, and {value:?} was written"
+                "the entry {name} is {found:?}, but {value:?} was written"
             ))),
         }
     }

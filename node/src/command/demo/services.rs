@@ -1,7 +1,5 @@
-//! The second story: the business services at the doors of three nodes. Each that writes is asked the same twice and then something
-//! else, so that it shows what the cache saves; then everything that each door documents is asked for.
-//!
-//! It knows the order of the story, and nothing of what is asked.
+//! The services scenario, on three nodes. Each service that generates text gets the same request twice and then a different
+//! one, to show what the cache saves. Then every documented route is called.
 
 mod doors;
 mod report;
@@ -48,9 +46,9 @@ async fn tell(
     clock: &Clock,
     progress: &impl Progress,
 ) -> Result<(Vec<Reuse>, Vec<Call>), Failure> {
-    progress.step("starting node-1, which founds a cluster and opens a door for each service");
+    progress.step("starting node-1, which creates a cluster and opens a listener for each service");
     cluster.start(1).await?;
-    progress.step("starting node-2 and node-3, which join it and open the same doors");
+    progress.step("starting node-2 and node-3, which join it and serve the same services");
     cluster.start(NODES - 1).await?;
     cluster.settled().await?;
     let doors = Doors::new(cluster, clock)?;

@@ -1,7 +1,7 @@
-//! Where the keys of an issuer come from: a file, or the address that the issuer publishes them at.
+//! Loads a JWT issuer's keys from a file or a JWKS URL.
 //!
-//! Keys that were fetched stay while the address does not answer, and are fetched again now and then, or when a token names a key
-//! that is not among them; however many such tokens come, the issuer is asked once in [`PAUSE`].
+//! Fetched keys stay in use while the URL is unreachable. They are refreshed periodically and when a token names an unknown
+//! key, but such tokens cause at most one fetch per [`PAUSE`].
 
 use std::fmt;
 use std::path::PathBuf;
@@ -116,7 +116,7 @@ impl Fetched {
             match self.fetch().await {
                 Ok(keys) => self.keys.store(Arc::new(keys)),
                 Err(reason) => {
-                    tracing::warn!(address = %self.address, reason, "the keys of signed tokens could not be fetched");
+                    tracing::warn!(address = %self.address, reason, "cannot fetch the JWT keys");
                 }
             }
             tokio::time::sleep(PAUSE).await;
@@ -133,7 +133,7 @@ impl Fetched {
         let mut bytes = Vec::new();
         while let Some(piece) = answer.chunk().await.map_err(|error| error.to_string())? {
             if bytes.len() + piece.len() > BYTES_MAX {
-                return Err(format!("they are longer than {BYTES_MAX} bytes"));
+                return Err(format!("the key set is larger than {BYTES_MAX} bytes"));
             }
             bytes.extend_from_slice(&piece);
         }
