@@ -212,25 +212,25 @@ pub enum HeaderError {
         bytes: usize,
     },
     /// Written by another version of the format.
-    #[error("block header version {version} is not known")]
+    #[error("unknown block header version {version}")]
     Version {
         /// Version found.
         version: u8,
     },
     /// Unknown codec.
-    #[error("block codec {codec} is not known")]
+    #[error("unknown block codec {codec}")]
     Codec {
         /// Code found.
         codec: u8,
     },
     /// Unknown kind or element type.
-    #[error("the block's kind or element type is not known")]
+    #[error("the block's kind or element type is unknown")]
     Layout,
     /// Bytes that must be zero are not.
     #[error("reserved bytes of the block header are not zero")]
     Reserved,
     /// The error bound is negative, infinite or not a number.
-    #[error("the block's error bound is not a finite number from zero")]
+    #[error("the block's error bound is negative or not finite")]
     ErrorBound,
 }
 
@@ -254,7 +254,7 @@ impl HeaderError {
                 "a newer version wrote this block; let it be recomputed, or upgrade this node"
             }
             Self::Length { .. } | Self::Reserved | Self::ErrorBound => {
-                "the bytes are damaged or are no block header; treat the block as a miss"
+                "the bytes are corrupt or are not a block header; treat the block as a miss"
             }
         }
     }

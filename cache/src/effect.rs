@@ -85,19 +85,19 @@ pub enum PutRefusal {
     #[error("the block is larger than the whole budget")]
     TooLarge,
     /// Everything that could make room is leased, pinned or reserved.
-    #[error("no room: everything is leased, pinned or reserved")]
+    #[error("the cache is full: everything is leased, pinned or reserved")]
     NoRoom,
     /// Its domain has used up its quota, and everything that it has is leased, pinned or reserved, or too small.
-    #[error("the service has used up its quota, and nothing of it may go")]
+    #[error("the service has used up its quota, and none of its data can be evicted")]
     Quota,
     /// It was to be hard-pinned and that quota is full.
-    #[error("the quota of hard pins is full")]
+    #[error("the hard pin quota is used up")]
     PinQuota,
     /// Its header contradicts itself.
-    #[error("the header's length, tokens and layout disagree")]
+    #[error("the header's length, token count and layout are inconsistent")]
     Malformed,
     /// The reservation is unknown, expired, or its domain was purged.
-    #[error("the reservation is gone")]
+    #[error("the reservation no longer exists")]
     Gone,
 }
 
@@ -117,14 +117,14 @@ impl PutRefusal {
     /// What to do about it.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::TooLarge => "raise the budget of bytes or tokens, or store smaller blocks",
+            Self::TooLarge => "raise the byte or token budget, or store smaller blocks",
             Self::NoRoom => "release leases or pins, or retry after other requests have ended",
             Self::Quota => {
                 "release leases or pins of this service, delete its kept entries, or raise its quota"
             }
             Self::PinQuota => "unpin other blocks, use a soft pin, or raise the quota",
-            Self::Malformed => "send a payload whose length is what the layout and tokens ask for",
-            Self::Gone => "reserve again and commit within the term",
+            Self::Malformed => "send a payload whose length matches the layout and token count",
+            Self::Gone => "reserve again, and commit before the reservation expires",
         }
     }
 }

@@ -118,7 +118,7 @@ pub enum ParseKeyError {
         digits: usize,
     },
     /// Something other than `0-9a-fA-F`.
-    #[error("a block key has hexadecimal digits only")]
+    #[error("a block key must contain only hexadecimal digits")]
     Digit,
 }
 

@@ -173,34 +173,34 @@ impl Decoder {
 #[non_exhaustive]
 pub enum DecodeError {
     /// Ends too early.
-    #[error("the encoded payload ends too early")]
+    #[error("the encoded payload is truncated")]
     Short,
     /// Goes on after its end.
-    #[error("the encoded payload goes on after its end")]
+    #[error("the encoded payload has trailing bytes")]
     Long,
     /// The caller's buffer is not what the frame decodes to.
-    #[error("the buffer has not the length that the frame decodes to")]
+    #[error("the buffer's length differs from the frame's decoded length")]
     Output,
     /// The rung does not take this shape.
-    #[error("the frame's codec does not take its shape")]
+    #[error("the frame's codec does not support the frame's shape")]
     Shape,
     /// A tile's tag is not known.
-    #[error("a tile's tag is not known")]
+    #[error("a tile has an unknown tag")]
     Tag,
     /// A unit that no encoder writes.
-    #[error("a tile's unit is not possible")]
+    #[error("a tile has an invalid scale unit")]
     Scale,
     /// An exception names a number that is not there.
     #[error("an escaped exponent lies outside its tensor")]
     Escape,
     /// A compressed plane is damaged.
-    #[error("a compressed plane is damaged")]
+    #[error("a compressed plane is corrupt")]
     Plane,
     /// Frequencies that no encoder writes.
-    #[error("a table of frequencies is not possible")]
+    #[error("a frequency table is invalid")]
     Table,
     /// A coded stream is damaged.
-    #[error("an entropy-coded stream is damaged")]
+    #[error("an entropy-coded stream is corrupt")]
     Stream,
 }
 
@@ -224,8 +224,8 @@ impl DecodeError {
     /// What to do about it.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Output => "give a buffer of `plain_bytes`, or of one layer's part of it",
-            _ => "the bytes are damaged; treat the block as a miss",
+            Self::Output => "pass a buffer of `plain_bytes` bytes, or of one layer's share of them",
+            _ => "the bytes are corrupt; treat the block as a miss",
         }
     }
 }

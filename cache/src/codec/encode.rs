@@ -277,7 +277,7 @@ fn check(codec: Codec, block: &RawBlock<'_>) -> Result<(), EncodeError> {
 #[non_exhaustive]
 pub enum EncodeError {
     /// Other than the layout says.
-    #[error("the layout asks for {wanted} bytes, not {bytes}")]
+    #[error("the layout requires {wanted} bytes, not {bytes}")]
     Length {
         /// Bytes given.
         bytes: usize,
@@ -285,10 +285,10 @@ pub enum EncodeError {
         wanted: u64,
     },
     /// A layout that no block has.
-    #[error("no block has this layout")]
+    #[error("the block layout is invalid")]
     Layout,
     /// Too large for a frame.
-    #[error("{bytes} bytes are more than a frame holds")]
+    #[error("{bytes} bytes exceed the maximum frame size")]
     Large {
         /// Bytes given.
         bytes: usize,
@@ -316,10 +316,10 @@ impl EncodeError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Length { .. } | Self::Layout => {
-                "give the numbers of a whole block as its layout orders them"
+                "pass the values of a whole block, in the order that its layout defines"
             }
-            Self::Large { .. } => "use fewer tokens a block; a layer may have 2 GiB",
-            Self::Upwards { .. } => "encode from the exact block, or take a coarser rung",
+            Self::Large { .. } => "use fewer tokens per block; a layer is limited to 2 GiB",
+            Self::Upwards { .. } => "encode from the exact block, or choose a coarser codec",
         }
     }
 }

@@ -313,31 +313,31 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 #[non_exhaustive]
 pub enum FrameError {
     /// The bytes end before the table does.
-    #[error("the encoded payload ends within its head")]
+    #[error("the encoded payload ends inside its header or layer table")]
     Short,
     /// Written by another version of the format.
-    #[error("frame version {version} is not known")]
+    #[error("unknown frame version {version}")]
     Version {
         /// Version found.
         version: u8,
     },
     /// Unknown codec, or raw, which has no frame.
-    #[error("codec {codec} has no frame here")]
+    #[error("codec {codec} is not supported in a frame")]
     Codec {
         /// Code found.
         codec: u8,
     },
     /// Unknown kind or element type.
-    #[error("the frame's layout is not known")]
+    #[error("the frame's layout is unknown")]
     Layout,
     /// Fields that contradict each other.
-    #[error("the frame's header contradicts itself")]
+    #[error("the frame's header is inconsistent")]
     Header,
     /// The table's lengths overflow.
-    #[error("the frame's table of layers is not possible")]
+    #[error("the frame's layer table is invalid")]
     Table,
     /// Header or table are damaged.
-    #[error("the frame's checksum does not hold")]
+    #[error("the frame's checksum does not match")]
     Checksum,
 }
 
@@ -362,7 +362,7 @@ impl FrameError {
                 "a newer version wrote this payload; let it be recomputed, or upgrade this node"
             }
             Self::Short | Self::Header | Self::Table | Self::Checksum => {
-                "the bytes are damaged or are no encoded payload; treat the block as a miss"
+                "the bytes are corrupt or are not an encoded payload; treat the block as a miss"
             }
         }
     }

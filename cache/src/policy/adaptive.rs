@@ -60,8 +60,8 @@ mod record;
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "adaptive",
-    summary: "Least expected saving for each byte first, learned from the traffic.",
-    source: "prefix Gittins: ours, after Gittins 1979, LHD 2018 and miniature simulations 2017",
+    summary: "Evicts the lowest expected saving per byte first, as learned from the traffic.",
+    source: "prefix Gittins: original, based on Gittins 1979, LHD 2018 and miniature simulations 2017",
     make: |setup| Box::new(Adaptive::new(setup)),
 };
 

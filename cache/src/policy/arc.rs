@@ -13,7 +13,7 @@ use crate::policy::{
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "arc",
-    summary: "Divides the room between blocks used once and used again, by which of their ghosts are missed.",
+    summary: "Splits capacity between blocks used once and blocks reused, and adapts the split on ghost hits.",
     source: "Megiddo, Modha, FAST 2003",
     make: |_| Box::new(Arc::new()),
 };

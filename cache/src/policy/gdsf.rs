@@ -13,7 +13,7 @@ use crate::slab::Slab;
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "gdsf",
-    summary: "Lowest uses times recompute cost a byte first, above a floor that rises with each victim.",
+    summary: "Evicts the lowest frequency times recompute cost per byte first, with an aging floor that rises on each eviction.",
     source: "Cherkasova, HP Labs 1998",
     make: |_| Box::new(Gdsf::new()),
 };

@@ -16,7 +16,7 @@ use crate::slab::Slab;
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "lirs",
-    summary: "Keeps blocks whose last two uses were close; the others pass through a hundredth of the room.",
+    summary: "Keeps blocks with a short reuse distance; the others pass through 1 % of the capacity.",
     source: "Jiang, Zhang, SIGMETRICS 2002",
     make: |_| Box::new(Lirs::new()),
 };

@@ -14,7 +14,7 @@ use crate::slab::Slab;
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "mq",
-    summary: "Queues by the logarithm of uses; who is not used for a lifetime moves down one.",
+    summary: "Queues blocks by the logarithm of their use count; a block that is idle for a lifetime moves down one queue.",
     source: "Zhou, Philbin, Li, USENIX ATC 2001",
     make: |_| Box::new(Mq::new()),
 };

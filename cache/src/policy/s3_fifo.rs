@@ -14,7 +14,7 @@ use crate::policy::{
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "s3-fifo",
-    summary: "New blocks prove themselves in a small queue before they get into the main one.",
+    summary: "New blocks enter a small queue and move to the main queue only if they are reused.",
     source: "Yang, Zhang, Qiu, Yue, Rashmi, SOSP 2023",
     make: |_| Box::new(S3Fifo::new()),
 };

@@ -41,7 +41,7 @@ mod shadow;
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "selector",
-    summary: "Goes by adaptive, lru or lirs, whichever saves most on a sample of the same requests.",
+    summary: "Uses adaptive, lru or lirs, whichever saves most on a sample of the same requests.",
     source: "miniature simulations: Waldspurger, Saemundsson, Ahmad, Park, ATC 2017",
     make: |setup| Box::new(Selector::new(setup)),
 };

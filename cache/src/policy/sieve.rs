@@ -11,7 +11,7 @@ use crate::policy::{Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe,
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "sieve",
-    summary: "A hand moves from old to new over a queue and takes the first leaf not used since it passed.",
+    summary: "A hand sweeps a queue from old to new and evicts the first leaf not used since its last pass.",
     source: "Zhang, Yang, Yue, Vigfusson, Rashmi, NSDI 2024",
     make: |_| Box::new(Sieve::new()),
 };

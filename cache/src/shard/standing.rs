@@ -46,11 +46,11 @@ impl Standing {
             count => format!("{count} {many}"),
         };
         if self.pin == Pin::Hard {
-            return "it is pinned hard, so it never goes to make room".to_owned();
+            return "it is hard-pinned, so it is never evicted".to_owned();
         }
         if self.leases > 0 {
             let holders = plural(self.leases, "a reader holds it", "readers hold it");
-            return format!("{holders}, so it cannot go now");
+            return format!("{holders}, so it cannot be evicted now");
         }
         if self.children > 0 {
             let after = plural(
@@ -58,12 +58,14 @@ impl Standing {
                 "a block that follows it is",
                 "blocks that follow it are",
             );
-            return format!("{after} here and worth nothing without it, so they go first");
+            return format!("{after} cached and useless without it, so they are evicted first");
         }
         if self.pin == Pin::Soft {
-            return "it is pinned softly, so it goes only when no other block can".to_owned();
+            return "it is soft-pinned, so it is evicted only when no other block can be"
+                .to_owned();
         }
-        "nothing holds it: it goes when its score is the lowest of those that can".to_owned()
+        "nothing holds it: it is evicted when it has the lowest score of the evictable blocks"
+            .to_owned()
     }
 }
 

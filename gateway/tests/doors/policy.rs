@@ -58,7 +58,7 @@ async fn the_blocks_that_go_next_are_told_and_each_can_be_explained() {
             assert!(
                 told["reason"]
                     .as_str()
-                    .is_some_and(|why| why.contains("pinned softly"))
+                    .is_some_and(|why| why.contains("soft-pinned"))
             );
         } else {
             assert_eq!(told["services"], serde_json::json!(["left", "right"]));

@@ -42,8 +42,8 @@ fn a_block_is_told_with_what_keeps_it_most_firmly() {
         };
         check(1, false, "a block that follows it");
         check(3, true, "nothing holds it");
-        check(4, false, "pinned hard");
-        check(5, true, "pinned softly");
+        check(4, false, "hard-pinned");
+        check(5, true, "soft-pinned");
         check(6, false, "a reader holds it");
         assert_eq!(walk.shard.explain(&key(8)), None);
 
