@@ -7,13 +7,13 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// As many requests as the node allows are in flight: none was queued, nothing happened.
-    #[error("the node has as many requests in flight as it allows")]
+    #[error("the node has reached its limit of requests in flight")]
     Busy,
     /// The request's time was up; it may have been carried out or not.
-    #[error("the request's deadline passed before its answer came")]
+    #[error("the request's deadline passed before it completed")]
     Deadline,
     /// The part that would have answered is not running, or stopped before it answered.
-    #[error("the part of the node that answers this request is not running")]
+    #[error("the component that handles this request is not running")]
     Stopped,
 }
 
@@ -32,11 +32,10 @@ impl RequestError {
     #[must_use]
     pub const fn hint(self) -> &'static str {
         match self {
-            Self::Busy => "slow down, then send the request again; nothing of it was carried out",
-            Self::Deadline => "give the request more time, or send fewer at once",
+            Self::Busy => "slow down, then retry; no part of the request was executed",
+            Self::Deadline => "allow the request more time, or send fewer requests at once",
             Self::Stopped => {
-                "send the request again after a moment: the part is being restarted, or the node \
-                 is shutting down"
+                "retry shortly: the component is restarting, or the node is shutting down"
             }
         }
     }

@@ -121,7 +121,7 @@ impl Node {
             let reason = match watched.fatal() {
                 Some(reason) => StopReason::Failed(reason),
                 None if was_asked.load(Ordering::SeqCst) => StopReason::Asked,
-                None => StopReason::Failed("the root of the tree was killed".to_owned()),
+                None => StopReason::Failed("the root supervisor was killed".to_owned()),
             };
             watched.stopped(ROOT);
             end.send_replace(Some(reason));
@@ -225,10 +225,10 @@ impl Node {
             .remaining(deadline)
             .max(Duration::from_millis(1));
         inner.asked.store(true, Ordering::SeqCst);
-        inner.root.stop(Some("node stops".to_owned()));
+        inner.root.stop(Some("node stopping".to_owned()));
         let in_time = tokio::time::timeout(left, self.stopped()).await.is_ok();
         if !in_time {
-            tracing::warn!("the node did not stop in time and is killed");
+            tracing::warn!("the node did not stop in time; killing it");
             inner.root.kill();
             self.stopped().await;
         }

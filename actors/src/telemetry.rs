@@ -95,104 +95,103 @@ pub const REQUEST_SECONDS: &str = "ultrakv_request_seconds";
 
 /// Counters, and what they mean.
 const COUNTERS: &[(&str, &str)] = &[
-    (BLOCK_HITS, "Blocks asked for and found"),
-    (BLOCK_MISSES, "Blocks asked for and not found"),
+    (BLOCK_HITS, "Block lookups that hit"),
+    (BLOCK_MISSES, "Block lookups that missed"),
     (BLOCKS_STORED, "Blocks stored"),
-    (BLOCKS_NOT_ADMITTED, "Blocks offered and not admitted"),
-    (BLOCKS_EVICTED, "Blocks that left for room"),
     (
-        BLOCKS_SHRUNK,
-        "Blocks that were made smaller instead of leaving",
+        BLOCKS_NOT_ADMITTED,
+        "Blocks declined by the admission policy",
     ),
-    (SHRUNK_BYTES, "Bytes that making blocks smaller freed"),
-    (BLOCKS_EXPIRED, "Blocks gone by time"),
-    (ENTRY_HITS, "Entries asked for and found"),
-    (ENTRY_MISSES, "Entries asked for and not found"),
-    (BUSY, "Requests turned away because too many were in flight"),
-    (NOTES_LOST, "Messages of other nodes that found no room"),
-    (TIER_ERRORS, "Failures of a device"),
-    (RESTARTS, "Actors started again"),
+    (BLOCKS_EVICTED, "Blocks evicted"),
+    (BLOCKS_SHRUNK, "Blocks shrunk instead of evicted"),
+    (SHRUNK_BYTES, "Bytes freed by shrinking blocks"),
+    (BLOCKS_EXPIRED, "Blocks expired"),
+    (ENTRY_HITS, "Entry lookups that hit"),
+    (ENTRY_MISSES, "Entry lookups that missed"),
+    (BUSY, "Requests rejected because too many were in flight"),
     (
-        PREFETCH_BLOCKS,
-        "Blocks fetched ahead, by what became of them",
+        NOTES_LOST,
+        "Messages from other nodes dropped because the shard's queue was full",
     ),
-    (PREFETCH_BYTES, "Bytes fetched ahead and stored"),
-    (PREFETCH_WASTED_BYTES, "Bytes fetched ahead for nothing"),
+    (TIER_ERRORS, "Device errors"),
+    (RESTARTS, "Actor restarts"),
+    (PREFETCH_BLOCKS, "Prefetched blocks, by outcome"),
+    (PREFETCH_BYTES, "Bytes prefetched and stored"),
+    (PREFETCH_WASTED_BYTES, "Bytes prefetched and never used"),
     (
         PREFETCH_POLLUTED,
-        "Blocks pushed out by unused prefetched ones, and asked for again",
+        "Blocks evicted by unused prefetched blocks and then requested again",
     ),
     (
         PREFETCH_MISSED,
-        "Blocks needed from elsewhere that nobody had fetched ahead",
+        "Remote blocks that requests needed and that had not been prefetched",
     ),
-    (CODEC_BLOCKS, "Blocks by what they were stored as, and why"),
-    (CODEC_BYTES, "Bytes that were encoded and decoded"),
+    (
+        CODEC_BLOCKS,
+        "Blocks stored, by codec and by the reason for that codec",
+    ),
+    (CODEC_BYTES, "Bytes encoded and decoded"),
     (
         CODEC_REFUSED,
-        "Blocks that were coarser than their reader takes",
+        "Blocks refused because their codec is coarser than the reader accepts",
     ),
     (CODEC_FAILURES, "Stored blocks that could not be decoded"),
 ];
 
 /// Gauges, and what they mean.
 const GAUGES: &[(&str, Unit, &str)] = &[
-    (BLOCKS, Unit::Count, "Blocks held"),
+    (BLOCKS, Unit::Count, "Blocks in the cache"),
     (
         BYTES_USED,
         Unit::Bytes,
         "Bytes in use by blocks and entries",
     ),
-    (BYTES_BUDGET, Unit::Bytes, "Bytes that may be in use"),
-    (
-        BYTES_RESIDENT,
-        Unit::Bytes,
-        "Memory that arenas really take up",
-    ),
-    (PAYLOAD_BYTES, Unit::Bytes, "Bytes of blocks' payloads"),
+    (BYTES_BUDGET, Unit::Bytes, "Memory budget in bytes"),
+    (BYTES_RESIDENT, Unit::Bytes, "Resident memory of the arenas"),
+    (PAYLOAD_BYTES, Unit::Bytes, "Bytes of block payloads"),
     (
         BLOCKS_SCATTERED,
         Unit::Count,
-        "Blocks that lie in several pieces",
+        "Blocks stored in non-contiguous pages",
     ),
-    (TOKENS_USED, Unit::Count, "Tokens in blocks held"),
-    (ENTRIES, Unit::Count, "Entries held"),
-    (LEASES, Unit::Count, "Leases of readers"),
+    (TOKENS_USED, Unit::Count, "Tokens in cached blocks"),
+    (ENTRIES, Unit::Count, "Entries in the cache"),
+    (LEASES, Unit::Count, "Open read leases"),
     (PERMITS_USED, Unit::Count, "Requests in flight"),
     (
         PREFETCH_ACCURACY,
         Unit::Count,
-        "Used for each block fetched ahead",
+        "Share of prefetched blocks that were used",
     ),
     (
         PREFETCH_COVERAGE,
         Unit::Count,
-        "Fetched ahead for each block needed from elsewhere",
+        "Share of needed remote blocks that were prefetched",
     ),
     (
         PREFETCH_TIMELINESS,
         Unit::Count,
-        "In time for each block fetched ahead and used",
+        "Share of used prefetched blocks that arrived in time",
     ),
     (
         PREFETCH_AT_RISK_BYTES,
         Unit::Bytes,
-        "Bytes fetched ahead and unused",
+        "Prefetched bytes in flight or not yet used",
     ),
     (
         PREFETCH_ALLOWANCE_BYTES,
         Unit::Bytes,
-        "Bytes that may be fetched ahead and unused",
+        "Limit on prefetched bytes in flight or not yet used",
     ),
     (
         PREFETCH_IN_FLIGHT_BYTES,
         Unit::Bytes,
-        "Bytes fetched ahead on their way",
+        "Prefetched bytes in flight",
     ),
     (
         CODEC_RATIO,
         Unit::Count,
-        "Stored bytes over plain bytes of all blocks that went in",
+        "Ratio of stored to unencoded bytes over all blocks written",
     ),
 ];
 
@@ -204,11 +203,11 @@ pub(crate) fn describe() {
     for (name, unit, text) in GAUGES {
         metrics::describe_gauge!(*name, *unit, *text);
     }
-    metrics::describe_histogram!(REQUEST_SECONDS, Unit::Seconds, "Time from call to answer");
+    metrics::describe_histogram!(REQUEST_SECONDS, Unit::Seconds, "Request latency");
     metrics::describe_histogram!(
         CODEC_SECONDS,
         Unit::Seconds,
-        "Time encoding and decoding took"
+        "Time spent encoding and decoding"
     );
 }
 

@@ -155,7 +155,7 @@ impl Coder {
                 terms.push(pressed);
                 if terms.len() == usize::from(Leeway::TERMS_MAX) {
                     tracing::warn!(
-                        "under further contracts, blocks shrink only without loss until this node starts again"
+                        "too many distinct quality contracts; until a restart, blocks under new ones shrink only losslessly"
                     );
                 }
                 terms.len() - 1
@@ -391,7 +391,7 @@ impl Inner {
 
     /// A miss to the reader, a line and a figure to the operator.
     fn fail(&self, error: &Unreadable) {
-        tracing::warn!(%error, code = error.code(), "a stored block was not decoded");
+        tracing::warn!(%error, code = error.code(), "failed to decode a stored block");
         self.meters.failed(error.code());
     }
 }

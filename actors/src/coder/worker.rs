@@ -94,7 +94,7 @@ impl Coded {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unreadable {
     /// The bytes are not those that were stored under this key.
-    #[error("the stored bytes are not those of the key")]
+    #[error("the stored bytes do not match the checksum for this key")]
     Checksum,
     /// Header and frame say different things.
     #[error("the block's header and its frame disagree")]
@@ -143,7 +143,7 @@ impl Worker {
         let (encoded, reason) = match chosen {
             Ok(chosen) => chosen,
             Err(error) => {
-                tracing::debug!(%error, "a block is stored as it came");
+                tracing::debug!(%error, "encoding failed; storing the block unencoded");
                 return Coded::as_it_came(put, Reason::Unfit);
             }
         };

@@ -54,7 +54,7 @@ impl Device for HostDevice {
         // Advice: a kernel set to `never` or built without refuses, and small pages do the same.
         let huge = self.page_bytes.is_multiple_of(HUGE_PAGE_BYTES);
         if let Err(error) = mapping.advise_huge(huge) {
-            tracing::debug!(%error, huge, "the kernel takes no advice on huge pages");
+            tracing::debug!(%error, huge, "the kernel rejected the huge page advice");
         }
         Ok(Arc::new(HostMemory {
             mapping: Arc::new(mapping),

@@ -35,7 +35,7 @@ pub enum TierError {
         source: std::io::Error,
     },
     /// A range is not inside the memory: a broken invariant of the caller.
-    #[error("bytes {offset}..{offset}+{len} are not inside a memory of {size} bytes")]
+    #[error("bytes {offset}..{offset}+{len} are outside a memory region of {size} bytes")]
     OutOfRange {
         /// First byte.
         offset: u64,
@@ -60,8 +60,10 @@ impl TierError {
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Io { .. } => "check the limits on memory, open files and mappings of the process",
-            Self::OutOfRange { .. } => "this is a defect of the node: report it with the log",
+            Self::Io { .. } => {
+                "check the process's limits on memory, open files and memory mappings"
+            }
+            Self::OutOfRange { .. } => "this is a bug in the node: report it with the log",
         }
     }
 }

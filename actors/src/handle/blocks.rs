@@ -299,7 +299,7 @@ fn open(shard: &ShardPort, lent: LentBlock) -> Option<BlockLease> {
     match lent.open() {
         Ok(block) => block,
         Err(error) => {
-            shard.tier_failed("a block was not read", &error);
+            shard.tier_failed("failed to read a block", &error);
             None
         }
     }

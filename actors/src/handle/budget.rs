@@ -41,7 +41,7 @@ impl NodeLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BudgetError {
     /// Less than a page for each shard.
-    #[error("{bytes} bytes are less than a page for each shard, which is {bytes_min}")]
+    #[error("a budget of {bytes} bytes is below the minimum of {bytes_min}, one page per shard")]
     TooSmall {
         /// What was asked for.
         bytes: u64,
@@ -50,7 +50,7 @@ pub enum BudgetError {
     },
     /// More than the arenas that were made at the start can take.
     #[error(
-        "{bytes} bytes are more than this node can grow to while it runs, which is {bytes_max}"
+        "a budget of {bytes} bytes exceeds {bytes_max}, the most this node can grow to without a restart"
     )]
     TooLarge {
         /// What was asked for.
@@ -59,7 +59,7 @@ pub enum BudgetError {
         bytes_max: u64,
     },
     /// Entries are a part of all bytes.
-    #[error("{entry_bytes} bytes of entries are more than all {bytes}")]
+    #[error("an entry budget of {entry_bytes} bytes exceeds the total budget of {bytes}")]
     Entries {
         /// What was asked for entries.
         entry_bytes: u64,
@@ -68,7 +68,7 @@ pub enum BudgetError {
     },
     /// What never goes to make room would have to.
     #[error(
-        "hard pins, the blocks before them, or kept entries take more than that on shard {shard}"
+        "hard-pinned blocks, their ancestors or kept entries exceed the requested budget on shard {shard}"
     )]
     Pinned {
         /// The first shard that has too many.
@@ -97,11 +97,13 @@ impl BudgetError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::TooSmall { .. } => {
-                "ask for more, or start the node with fewer shards (cache.devices)"
+                "request a larger budget, or start the node with fewer shards (cache.devices)"
             }
-            Self::TooLarge { .. } => "set cache.bytes_max and start the node again",
+            Self::TooLarge { .. } => "set cache.bytes_max and restart the node",
             Self::Entries { .. } => "lower entry_bytes together with bytes",
-            Self::Pinned { .. } => "unpin blocks or delete entries first, or ask for more",
+            Self::Pinned { .. } => {
+                "unpin blocks or delete entries first, or request a larger budget"
+            }
             Self::Request(error) => error.hint(),
         }
     }

@@ -73,7 +73,7 @@ impl BlockWriter {
                 left.min(Checksum::CHUNK_BYTES),
                 &mut fill_and_hash,
             )
-            .inspect_err(|error| self.shard.tier_failed("a block was not written", error))
+            .inspect_err(|error| self.shard.tier_failed("failed to write a block", error))
     }
 
     /// Gives the pages back, and returns a copy of the bytes written so far.

@@ -158,7 +158,7 @@ impl UnknownPolicy {
     /// What the operator can do about it.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
-        "`ultrakv config check` lists the names that cache.policy may have"
+        "run `ultrakv config check` to list the valid values of cache.policy"
     }
 }
 

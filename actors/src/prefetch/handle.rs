@@ -114,7 +114,7 @@ impl PrefetchHandle {
     /// Gives the actor a way to other nodes; the first one stays.
     pub fn connect(&self, sink: Arc<dyn PrefetchSink>) {
         if self.port.sink.set(sink).is_err() {
-            tracing::warn!("prefetching has a sink already, and keeps it");
+            tracing::warn!("the prefetcher already has a sink; ignoring the new one");
         }
     }
 

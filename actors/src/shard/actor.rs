@@ -273,7 +273,7 @@ fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reser
             state
                 .link
                 .port
-                .tier_failed("an arena was not opened", &error);
+                .tier_failed("failed to open an arena", &error);
             state.feed(Event::Abort { reservation });
             Reserved::NotAdmitted
         }

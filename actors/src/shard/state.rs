@@ -233,7 +233,7 @@ impl ShardState {
         if let Err(error) = region.discard(pages.first..pages.end()) {
             self.link
                 .port
-                .tier_failed("pages were not given back", &error);
+                .tier_failed("failed to release pages", &error);
         }
     }
 

@@ -120,14 +120,14 @@ impl Household {
                     family.tree.ended(&path, ActorState::Stopped, &reason);
                     let limit = self.intensity.limit();
                     let reason = format!(
-                        "{path} died more than {} times within {} ms; the last time: {reason}",
+                        "{path} died more than {} times within {} ms; last failure: {reason}",
                         limit.restarts_max, limit.window_ms
                     );
                     family.tree.gave_up(&self.upbringing.path, &reason);
                     return Err(reason.into());
                 }
                 Verdict::Restart { after_ms: 0 } => {
-                    tracing::warn!(actor = path, reason, "actor died and is started again");
+                    tracing::warn!(actor = path, reason, "actor died; restarting it");
                     family.tree.ended(&path, ActorState::Restarting, &reason);
                     telemetry::restarted(spec.kind);
                     let cell = myself.get_cell();
@@ -141,7 +141,7 @@ impl Household {
                         actor = path,
                         reason,
                         after_ms,
-                        "actor died and will be back"
+                        "actor died; restarting it after a delay"
                     );
                     family.tree.ended(&path, ActorState::Restarting, &reason);
                     telemetry::restarted(spec.kind);
@@ -267,10 +267,10 @@ impl Actor for Supervisor {
                 .find(|cell| cell.get_id() == *id);
             if let Some(child) = child {
                 let stopped = child
-                    .stop_and_wait(Some("node stops".to_owned()), None)
+                    .stop_and_wait(Some("node stopping".to_owned()), None)
                     .await;
                 if stopped.is_err() {
-                    tracing::debug!(actor = spec.name, "was already stopping");
+                    tracing::debug!(actor = spec.name, "actor was already stopping");
                 }
             }
             let path = household.path_of(&spec.name);

@@ -90,7 +90,11 @@ impl Tree {
 
     /// Notes that a supervisor gives up, and why. The root's reason is the node's.
     pub(crate) fn gave_up(&self, path: &str, reason: &str) {
-        tracing::error!(supervisor = path, reason, "supervisor gives up");
+        tracing::error!(
+            supervisor = path,
+            reason,
+            "supervisor reached its restart limit"
+        );
         let is_root = !path.contains('/');
         if is_root {
             *self.fatal.lock() = Some(reason.to_owned());
