@@ -199,7 +199,7 @@ impl Engine {
         let shared = &self.shared;
         let (count, hidden) = (states.len(), shared.info.hidden);
         if !count.is_multiple_of(hidden) {
-            let why = format!("{count} numbers do not divide into states of {hidden}");
+            let why = format!("{count} values are not a multiple of the hidden size {hidden}");
             return Err(ComputeError::Tensors(why.into()));
         }
         Ok(shared.pool.install(|| shared.decoder.logits(states)))
@@ -241,7 +241,7 @@ fn describe(
         u16::try_from(value).map_err(|_| LoadError::BadOption {
             option,
             value: value.to_string(),
-            why: "a block's layout holds it in 16 bits".to_owned(),
+            why: "it must fit in the 16 bits of a block layout field".to_owned(),
         })
     };
     let context = options

@@ -277,7 +277,7 @@ impl Check {
             (given, _) => self.size("head_dim", given, limits::HEAD_SIZE)?,
         };
         if !size.is_multiple_of(2) {
-            let why = "it must be even, or it cannot be rotated".to_owned();
+            let why = "it must be even for RoPE".to_owned();
             return Err(self.bad("head_dim", size, why));
         }
         Ok(Heads { query, key, size })
@@ -319,7 +319,7 @@ impl Check {
             (Architecture::Llama | Architecture::Mistral, _) => Ok(vec![window; layers]),
             (_, Some(types)) => {
                 if types.len() != layers {
-                    let why = format!("it must have one item a layer, {layers}");
+                    let why = format!("it must have {layers} items, one per layer");
                     return Err(self.bad("layer_types", format!("{} items", types.len()), why));
                 }
                 types

@@ -15,7 +15,7 @@ pub enum BeginError {
     Empty,
     /// The prompt leaves no room for an answer. It is never shortened.
     #[error(
-        "the prompt has {tokens} tokens, the context holds {context} with at least one for the answer"
+        "the prompt has {tokens} tokens, but the context of {context} must also hold at least one output token"
     )]
     PromptTooLong {
         /// Tokens of the prompt.
@@ -55,9 +55,9 @@ impl BeginError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Empty => "send a prompt with at least one character",
-            Self::PromptTooLong { .. } => "shorten the prompt; it is never cut silently",
+            Self::PromptTooLong { .. } => "shorten the prompt; it is never truncated silently",
             Self::UnknownToken(error) => error.hint(),
-            Self::BadOption { .. } => "choose a value inside the range given",
+            Self::BadOption { .. } => "choose a value in the stated range",
         }
     }
 }
@@ -70,7 +70,7 @@ pub enum RestoreError {
     #[error("blocks can be restored only once and before the prompt is computed")]
     Late,
     /// A payload has the wrong size.
-    #[error("block {index} has {bytes} bytes, this engine's have {expected}")]
+    #[error("block {index} has {bytes} bytes, but this engine's blocks have {expected}")]
     WrongSize {
         /// Which of the blocks given.
         index: usize,
@@ -109,16 +109,16 @@ pub enum ComputeError {
     #[error("the prompt is not computed yet")]
     NotReady,
     /// A token was asked for after the answer's end.
-    #[error("the answer has ended")]
+    #[error("the generation has finished")]
     Finished,
     /// The model knows no token that may come next.
-    #[error("no token may come next")]
+    #[error("no token is allowed next")]
     NoToken,
     /// The decoder was given numbers of the wrong shape.
     #[error("the decoder failed")]
     Tensors(#[source] Box<dyn core::error::Error + Send + Sync>),
     /// The tokenizer failed.
-    #[error("the answer's tokens have no text")]
+    #[error("the generated tokens cannot be decoded to text")]
     Text(#[from] TokenizeError),
 }
 
@@ -174,13 +174,13 @@ pub(super) fn check_options(options: &SamplingOptions) -> Result<(), BeginError>
         );
     }
     if options.stop.len() > SamplingOptions::STOPS_MAX {
-        let why = format!("there may be at most {}", SamplingOptions::STOPS_MAX);
+        let why = format!("at most {} are allowed", SamplingOptions::STOPS_MAX);
         return bad("stop", &format!("{} texts", options.stop.len()), why);
     }
     let fits = |stop: &String| (1..=SamplingOptions::STOP_BYTES_MAX).contains(&stop.len());
     if let Some(stop) = options.stop.iter().find(|stop| !fits(stop)) {
         let why = format!(
-            "a stop text must have from 1 to {} bytes",
+            "a stop sequence must have from 1 to {} bytes",
             SamplingOptions::STOP_BYTES_MAX
         );
         return bad("stop", &format!("a text of {} bytes", stop.len()), why);

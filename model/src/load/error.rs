@@ -26,7 +26,7 @@ pub enum LoadError {
         limit: u64,
     },
     /// A file is not the JSON it should be.
-    #[error("{file} is not valid JSON for its purpose", file = file.display())]
+    #[error("{file} is not valid JSON of the expected structure", file = file.display())]
     BadJson {
         /// The file.
         file: PathBuf,
@@ -78,7 +78,7 @@ pub enum LoadError {
         why: String,
     },
     /// A weights file is broken: truncated, or its header lies.
-    #[error("{file} is not a sound safetensors file: {why}", file = file.display())]
+    #[error("{file} is not a valid safetensors file: {why}", file = file.display())]
     BadWeights {
         /// The file.
         file: PathBuf,
@@ -100,7 +100,7 @@ pub enum LoadError {
         tensor: String,
     },
     /// A tensor has another shape than the configuration says.
-    #[error("{file}: the tensor `{tensor}` has shape {found:?}, config.json asks for {expected:?}", file = file.display())]
+    #[error("{file}: the tensor `{tensor}` has shape {found:?}, but config.json requires {expected:?}", file = file.display())]
     WrongShape {
         /// The file.
         file: PathBuf,
@@ -138,7 +138,7 @@ pub enum LoadError {
         why: String,
     },
     /// The chat template does not parse.
-    #[error("{file}: the chat template is wrong: {why}", file = file.display())]
+    #[error("{file}: the chat template is invalid: {why}", file = file.display())]
     BadTemplate {
         /// The file.
         file: PathBuf,
@@ -201,10 +201,12 @@ impl LoadError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Unreadable { .. } => {
-                "name a Hugging Face folder with config.json, safetensors and tokenizer.json that this process may read"
+                "specify a readable Hugging Face model directory with config.json, safetensors and tokenizer.json"
             }
-            Self::TooLarge { .. } => "check that the file is what its name says",
-            Self::BadJson { .. } => "fetch the file again, or mend it at the line and column given",
+            Self::TooLarge { .. } => "check that the file's content matches its name",
+            Self::BadJson { .. } => {
+                "download the file again, or fix it at the reported line and column"
+            }
             Self::MissingField { .. } => "use the config.json that came with the weights",
             Self::BadField { .. } => "use the config.json that came with the weights, unedited",
             Self::UnsupportedArchitecture { .. } => {
@@ -214,27 +216,27 @@ impl LoadError {
                 "use a checkpoint whose rope_type is default, linear, llama3 or yarn over whole heads"
             }
             Self::BadIndex { .. } => {
-                "fetch model.safetensors.index.json again, with every shard that it names"
+                "download model.safetensors.index.json again, with every shard that it lists"
             }
-            Self::BadWeights { .. } => "fetch the file again: it is truncated or damaged",
+            Self::BadWeights { .. } => "download the file again: it is truncated or corrupt",
             Self::NoWeights { .. } => {
                 "put safetensors into the folder; pickled .bin weights are not read"
             }
             Self::MissingTensor { .. } | Self::WrongShape { .. } => {
-                "use the config.json and the weights of one and the same checkpoint"
+                "use config.json and weights from the same checkpoint"
             }
             Self::WrongDtype { .. } => {
                 "use weights stored as F32, F16 or BF16; quantized checkpoints are not read"
             }
             Self::NotFinite { .. } => {
-                "fetch the weights again; a checkpoint with such values cannot answer"
+                "download the weights again; a checkpoint with non-finite values is unusable"
             }
             Self::BadTokenizer { .. } => "use the tokenizer.json of the same checkpoint",
             Self::BadTemplate { .. } => {
                 "use the chat template of the same checkpoint, or remove it and use completions"
             }
-            Self::BadOption { .. } => "choose a value inside the range given",
-            Self::Threads { .. } => "lower the count of threads, or raise the limit of processes",
+            Self::BadOption { .. } => "choose a value in the stated range",
+            Self::Threads { .. } => "use fewer threads, or raise the process limit",
             Self::Tensors { .. } => "report this with the model's config.json",
         }
     }

@@ -63,7 +63,7 @@ pub enum ChatError {
     #[error("the model has no chat template")]
     NoTemplate,
     /// The template itself refuses this conversation.
-    #[error("the model's chat template refuses the conversation: {why}")]
+    #[error("the model's chat template rejected the conversation: {why}")]
     Refused {
         /// What the template says.
         why: String,
@@ -96,7 +96,7 @@ impl ChatError {
             Self::NoTemplate => {
                 "use completions with a plain prompt, or a model with a chat template"
             }
-            Self::Refused { .. } => "order the roles as the model's template asks",
+            Self::Refused { .. } => "order the roles as the model's chat template requires",
             Self::Failed { .. } => "check that the chat template belongs to the model",
         }
     }

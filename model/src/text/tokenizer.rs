@@ -25,7 +25,7 @@ pub enum TokenizeError {
         why: String,
     },
     /// A token is not in the vocabulary.
-    #[error("token {token} is not below {vocab}")]
+    #[error("token {token} is outside the vocabulary of {vocab} tokens")]
     UnknownToken {
         /// The token.
         token: u32,
@@ -177,7 +177,7 @@ fn guarded<T>(call: impl FnOnce() -> tokenizers::Result<T>) -> Result<T, String>
             let text = text
                 .or(panic.downcast_ref::<&str>().copied())
                 .unwrap_or("no reason given");
-            Err(format!("the tokenizer library gave up: {text}"))
+            Err(format!("the tokenizer library panicked: {text}"))
         }
     }
 }

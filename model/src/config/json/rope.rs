@@ -57,7 +57,7 @@ impl Check {
             return Err(self.bad(
                 "partial_rotary_factor",
                 part,
-                "only whole heads are rotated".to_owned(),
+                "partial rotary embeddings are not supported".to_owned(),
             ));
         }
         let original = || {
