@@ -12,10 +12,10 @@ use crate::trace::{Request, Trace};
 /// What a block is taken to cost and to weigh.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Cost {
-    /// Every block the same: what counts is how many are hit.
+    /// Every block costs the same, so only the number of hits counts.
     #[default]
     Blocks,
-    /// Operations of the prefill that it saves.
+    /// The prefill operations that a hit saves.
     Flops,
 }
 

@@ -7,10 +7,10 @@ use clap::ValueEnum;
 /// For whom figures are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Form {
-    /// For people.
+    /// A human-readable table.
     #[default]
     Table,
-    /// For programs: one object.
+    /// One JSON object.
     Json,
 }
 
@@ -19,7 +19,7 @@ pub(crate) fn svg_file(typed: &str) -> Result<PathBuf, &'static str> {
     let path = PathBuf::from(typed);
     match path.extension() {
         Some(ending) if !ending.eq_ignore_ascii_case("svg") => {
-            Err("pictures are SVG: end it in .svg")
+            Err("charts are SVG: use a file name that ends in .svg")
         }
         _ => Ok(path),
     }

@@ -134,7 +134,7 @@ impl FromStr for Capacity {
 /// A text is no capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
-    "write percent of the different blocks above 0 to 100, such as 2.5%, or a number of blocks, such as 1000"
+    "expected a percentage of the distinct blocks, above 0 and at most 100, such as 2.5%, or a number of blocks, such as 1000"
 )]
 pub struct BadCapacity;
 

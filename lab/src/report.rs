@@ -33,8 +33,8 @@ impl ReportError {
     /// What to do about it.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Picture { .. } => "ask for at least two capacities and one policy",
-            Self::Json(_) => "this is a defect of ours: report it with the trace",
+            Self::Picture { .. } => "specify at least two capacities and one policy",
+            Self::Json(_) => "this is a bug: report it with the trace",
         }
     }
 }
@@ -105,7 +105,7 @@ pub fn text(table: &Table) -> String {
         column.set_cell_alignment(CellAlignment::Right);
     }
     format!(
-        "{}: {} requests, {} blocks asked for, {} different, {} tokens and {} KiB a block\n{grid}\n",
+        "{}: {} requests, {} blocks requested, {} distinct, {} tokens and {} KiB per block\n{grid}\n",
         table.trace,
         table.requests,
         table.touches,
@@ -163,8 +163,8 @@ fn draw(table: &Table, svg: &mut String) -> Result<(), Box<dyn std::error::Error
         )?;
     chart
         .configure_mesh()
-        .x_desc("room, % of what all different blocks take as they came")
-        .y_desc("hits a block asked for")
+        .x_desc("capacity, % of the raw size of all distinct blocks")
+        .y_desc("hit ratio")
         .light_line_style(WHITE)
         .draw()?;
     for (at, policy) in policies.iter().enumerate() {

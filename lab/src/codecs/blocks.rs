@@ -291,7 +291,7 @@ fn load(dtype: Dtype, bytes: &[u8]) -> f32 {
 /// Why a sample cannot be cut in blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "heads, dimensions or tokens are more than a block's layout holds, or a block has no tokens"
+    "the number of heads, dimensions or tokens exceeds the limit of a block layout, or a block has no tokens"
 )]
 pub struct BlocksError;
 

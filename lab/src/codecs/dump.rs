@@ -89,7 +89,7 @@ pub enum DumpError {
         source: std::io::Error,
     },
     /// `shape.json` is not what it should be.
-    #[error("{} does not say heads, tokens, dims and queries", path.display())]
+    #[error("{} does not specify heads, tokens, dims and queries", path.display())]
     Shape {
         /// The file.
         path: PathBuf,
@@ -97,13 +97,13 @@ pub enum DumpError {
         source: serde_json::Error,
     },
     /// Nothing, or more than fits.
-    #[error("{} asks for no numbers or for more than {} a file", path.display(), SampleShape::NUMBERS_MAX)]
+    #[error("{} specifies zero values, or more than {} per file", path.display(), SampleShape::NUMBERS_MAX)]
     Size {
         /// The file.
         path: PathBuf,
     },
     /// A file is shorter or longer.
-    #[error("{} has {bytes} bytes, its shape asks for {wanted}", path.display())]
+    #[error("{} has {bytes} bytes, but its shape requires {wanted}", path.display())]
     Length {
         /// The file.
         path: PathBuf,
@@ -127,7 +127,7 @@ impl DumpError {
 
     /// What to do about it.
     pub const fn hint(&self) -> &'static str {
-        "give a folder with shape.json, keys.bin, values.bin and queries.bin; docs/codecs.md says how they are laid out"
+        "specify a directory with shape.json, keys.bin, values.bin and queries.bin; docs/codecs.md describes their layout"
     }
 }
 

@@ -17,7 +17,7 @@ use super::text::TextError;
 pub enum CodecsError {
     /// Counts that make no sample.
     #[error(
-        "heads, tokens, queries and block tokens must be neither 0 nor too many, dimensions a multiple of 4"
+        "heads, tokens, queries and block tokens must be nonzero and within limits, and dimensions a multiple of 4"
     )]
     Shape,
     /// More than a block's layout holds.
@@ -70,16 +70,16 @@ impl CodecsError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Shape | Self::Blocks(_) => {
-                "heads and dimensions are at most 65 535, heads x tokens x dimensions at most a billion"
+                "use at most 65 535 heads and dimensions, and keep heads x tokens x dimensions at or below one billion"
             }
             Self::Dump(error) => error.hint(),
             Self::Text(error) => error.hint(),
             Self::Model(error) => error.hint(),
             Self::Read(error) => error.hint(),
             Self::Picture(_) | Self::Json(_) => {
-                "leave the picture or the JSON out, and report this"
+                "run without the chart or the JSON output, and report this bug"
             }
-            Self::Write { .. } => "name a file in a folder that exists and may be written to",
+            Self::Write { .. } => "specify a file in an existing, writable directory",
         }
     }
 }

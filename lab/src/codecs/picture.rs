@@ -64,7 +64,7 @@ fn draw_errors(report: &Report, area: &Area<'_>) -> Result<(), PictureError> {
         .map_err(failed)?;
     chart
         .configure_mesh()
-        .x_desc("stored bits a number")
+        .x_desc("stored bits per value")
         .y_desc("relative error of the attention output")
         .y_label_formatter(&|error| format!("{} %", error * 100.0))
         .draw()
@@ -124,7 +124,7 @@ fn draw_text(name: &str, text: &TextReport, area: &Area<'_>) -> Result<(), Pictu
     let most = lossy().map(|(_, (_, nats))| nats).fold(0.1, f64::max) * 2.0;
     let mut chart = ChartBuilder::on(area)
         .caption(
-            format!("What a text costs {name} over stored blocks"),
+            format!("Loss increase of {name} with encoded blocks"),
             ("sans-serif", 20),
         )
         .margin(16)
@@ -134,8 +134,8 @@ fn draw_text(name: &str, text: &TextReport, area: &Area<'_>) -> Result<(), Pictu
         .map_err(failed)?;
     chart
         .configure_mesh()
-        .x_desc("stored bits a number")
-        .y_desc("more nats a token")
+        .x_desc("stored bits per value")
+        .y_desc("extra nats per token")
         .draw()
         .map_err(failed)?;
     let [color, ring, ..] = COLORS;
@@ -167,7 +167,7 @@ fn draw_text(name: &str, text: &TextReport, area: &Area<'_>) -> Result<(), Pictu
 
 /// The drawing library refused.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot draw the picture: {0}")]
+#[error("cannot draw the chart: {0}")]
 pub struct PictureError(String);
 
 fn failed(error: impl std::fmt::Display) -> PictureError {

@@ -37,11 +37,11 @@ const TOP_WEIGHT: f32 = 0.35;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// None: as a random network.
+    /// No outliers, as in a randomly initialized network.
     Noout,
-    /// Three channels a head with means of about 8 deviations.
+    /// Three outlier channels per head, with means of about 8 standard deviations.
     Llama,
-    /// Four channels a head with means of about 40 deviations, as a bias of the projection makes them.
+    /// Four outlier channels per head, with means of about 40 standard deviations, as a projection bias produces.
     Qwen,
 }
 

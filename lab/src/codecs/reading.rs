@@ -255,7 +255,7 @@ impl Asked {
 pub enum ReadError {
     /// Too little of it: there must be a block to store, and as much behind it to predict.
     #[error(
-        "{tokens} tokens of the text can be read, but two blocks of {block_tokens} and one more token are {wanted}"
+        "only {tokens} tokens of the text are usable, but {wanted} are needed: two blocks of {block_tokens} and one more token"
     )]
     Short {
         /// Tokens within the text, the limit that was given and the model's context.
@@ -295,7 +295,7 @@ impl ReadError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Short { .. } => {
-                "give a longer text or a larger --text-tokens, or smaller blocks with --block-tokens"
+                "use a longer text, a larger --text-tokens or a smaller --block-tokens"
             }
             Self::Tokenize(error) => error.hint(),
             Self::Begin(error) => error.hint(),

@@ -155,7 +155,7 @@ impl Report {
                 queries,
             } = sample.shape;
             text += &format!(
-                "\n{}: {heads} heads x {tokens} tokens x {dims} dimensions, {queries} queries a head\n{}\n",
+                "\n{}: {heads} heads x {tokens} tokens x {dims} dimensions, {queries} queries per head\n{}\n",
                 sample.name,
                 rungs(&sample.rungs)
             );
@@ -177,7 +177,7 @@ impl Report {
 
     fn speeds_of(&self, whose: &str, rows: &[Speed]) -> String {
         format!(
-            "\none core, {} kernels{whose}, 10^9 bytes of numbers a second\n{}\n",
+            "\none core, {} kernels{whose}, GB/s of unencoded data\n{}\n",
             self.instructions,
             speeds(rows)
         )
@@ -226,7 +226,7 @@ fn prediction(report: &TextReport) -> String {
     }
     format!(
         "{scored_tokens} tokens predicted over {stored_tokens} stored ones, {read_tokens} of the text's {text_tokens} read; \
-         {:.4} nats a token over the original numbers, and so much more over stored ones:\n{table}\n",
+         {:.4} nats per token with the original values; increase with stored ones:\n{table}\n",
         report.nll
     )
 }

@@ -24,8 +24,8 @@ const SPEED_TOKENS: usize = 512;
 /// The same for a model's own blocks: what that sample has as bf16.
 const SPEED_BYTES: usize = 2 << 20;
 
-/// Measures every rung of the codec ladder: error of the attention output, ratio, speed; whether contracts hold; and with a model, how
-/// much worse it predicts a text.
+/// Measures each codec's attention output error, compression ratio and speed, and checks that quality contracts hold. With a
+/// model, also measures how much worse it predicts a text.
 #[derive(Args, Clone, Debug)]
 pub struct CodecsArgs {
     /// Synthetic profiles to measure; all by default.
@@ -34,17 +34,17 @@ pub struct CodecsArgs {
     /// A folder with real keys, values and queries instead (see docs/codecs.md); may be given more than once.
     #[arg(long)]
     pub dump: Vec<PathBuf>,
-    /// A model folder in the Hugging Face layout, or a model's name on the hub (Llama, Mistral, Qwen): measures its own keys and
-    /// values too, and how much worse it predicts the rest of a text over blocks that were stored in each rung.
+    /// A model folder in the Hugging Face layout, or a model's name on the hub (Llama, Mistral, Qwen): also measures the model's
+    /// keys and values, and how much worse it predicts the rest of a text from blocks stored with each codec.
     #[arg(long, value_name = "MODEL", group = "reader")]
     pub model: Option<PathBuf>,
-    /// The same with the built-in model, which needs no download.
+    /// Like --model, but with the built-in model, which needs no download.
     #[arg(long, group = "reader")]
     pub built_in: bool,
-    /// The text that the model reads; a story in two languages and a program without it.
+    /// The text that the model reads; by default, a story in two languages and a program.
     #[arg(long, value_name = "FILE", requires = "reader")]
     pub text: Option<PathBuf>,
-    /// Most tokens of the text to read; never more than the model's context.
+    /// The maximum number of tokens to read from the text, capped at the model's context length.
     #[arg(
         long,
         value_name = "COUNT",
@@ -52,13 +52,13 @@ pub struct CodecsArgs {
         default_value_t = 4096
     )]
     pub text_tokens: usize,
-    /// Rungs to measure, by name; all by default.
+    /// Codecs to measure, by name; all by default.
     #[arg(long, value_parser = codec_of)]
     pub codec: Vec<Codec>,
     /// Element type of the blocks.
     #[arg(long, value_enum, default_value = "bf16")]
     pub dtype: Element,
-    /// Tokens a block.
+    /// Tokens per block.
     #[arg(long, default_value_t = 64)]
     pub block_tokens: usize,
     /// Tokens of a synthetic sequence.
@@ -67,28 +67,28 @@ pub struct CodecsArgs {
     /// K/V heads of a synthetic layer.
     #[arg(long, default_value_t = 8)]
     pub heads: usize,
-    /// Elements of a head, even.
+    /// Dimensions per head; a multiple of 4.
     #[arg(long, default_value_t = 128)]
     pub dims: usize,
-    /// Queries a head.
+    /// Queries per head.
     #[arg(long, default_value_t = 256)]
     pub queries: usize,
     /// Seed of the synthetic samples and of the contracts' probes.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Errors of the attention output to accept as contracts, in percent.
+    /// Quality contracts to test, each as the accepted attention output error in percent.
     #[arg(long, value_delimiter = ',', default_value = "1,5,15,25", value_parser = percent_of)]
     pub contract: Vec<f32>,
-    /// Rounds of the speed measurement; 0 measures none.
+    /// Rounds of the speed measurement; 0 skips it.
     #[arg(long, default_value_t = 25)]
     pub rounds: usize,
-    /// Uses the portable kernels, whatever this machine has.
+    /// Use the portable kernels, whatever the CPU supports.
     #[arg(long)]
     pub portable: bool,
-    /// How the figures are printed.
+    /// The output format.
     #[arg(short = 'o', long, alias = "output", value_enum, default_value_t)]
     pub format: Form,
-    /// Draws error against size into this SVG file.
+    /// Plot error against size in this SVG file.
     #[arg(long, value_name = "FILE", value_parser = crate::form::svg_file)]
     pub picture: Option<PathBuf>,
 }
@@ -96,11 +96,11 @@ pub struct CodecsArgs {
 /// Element types by name.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Element {
-    /// The upper half of a binary32.
+    /// bfloat16.
     Bf16,
-    /// binary16.
+    /// IEEE 754 half precision.
     F16,
-    /// binary32.
+    /// IEEE 754 single precision.
     F32,
 }
 
@@ -118,7 +118,7 @@ fn codec_of(name: &str) -> Result<Codec, String> {
     let found = Codec::ALL.into_iter().find(|codec| codec.name() == name);
     found.ok_or_else(|| {
         format!(
-            "no rung is called so; there are {}",
+            "unknown codec; choose one of {}",
             Codec::ALL.map(Codec::name).join(", ")
         )
     })
@@ -127,7 +127,7 @@ fn codec_of(name: &str) -> Result<Codec, String> {
 fn percent_of(typed: &str) -> Result<f32, &'static str> {
     let percent = typed.parse().ok();
     let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
-    percent.ok_or("write a number from 0 to 100")
+    percent.ok_or("expected a number from 0 to 100")
 }
 
 /// Measures what is asked for and answers the text to print. `progress` is told what comes next.
@@ -469,7 +469,7 @@ mod tests {
             assert!(text.contains(word), "{word}: {text}");
         }
         let svg = fs::read_to_string(&path).expect("a picture");
-        assert!(svg.contains("more nats a token") && svg.contains("at most 20.0 %"));
+        assert!(svg.contains("extra nats per token") && svg.contains("at most 20.0 %"));
         fs::remove_file(&path).expect("the picture goes");
     }
 

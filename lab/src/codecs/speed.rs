@@ -82,7 +82,7 @@ pub fn measure(blocks: &Blocks, codecs: &[Codec], isa: Isa, rounds: usize) -> Ve
             }));
             checks.push(timed(|| {
                 for (stored, place) in stored.iter().zip(&mut places) {
-                    assert!(is_whole(stored), "a payload changed under us");
+                    assert!(is_whole(stored), "a payload changed during the measurement");
                     decode(&mut decoder, stored, place);
                     black_box(place);
                 }

@@ -78,11 +78,11 @@ impl TextError {
     /// What to do about it.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Read { .. } => "name a text file that this process may read",
+            Self::Read { .. } => "specify a readable text file",
             Self::Large { .. } => {
-                "give a part of it: only as much is read as the model's context holds"
+                "use an excerpt: only as much is read as fits in the model's context"
             }
-            Self::Encoding { .. } => "give plain text, encoded as UTF-8",
+            Self::Encoding { .. } => "use plain text encoded as UTF-8",
         }
     }
 }

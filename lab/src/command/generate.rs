@@ -14,32 +14,32 @@ use crate::trace;
 /// Requests of a trace at most: they are made in memory, some hundred bytes each.
 const REQUESTS_MAX: u64 = 10_000_000;
 
-/// Makes a trace from a seed.
+/// Generates a trace from a seed.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Examples:
   ultrakv lab generate chat --seed 7 --out chat.jsonl
   ultrakv lab generate everything --requests 100000 | ultrakv lab replay -
 
-The same kind, seed and number of requests make the same trace.")]
+The same kind, seed and number of requests produce the same trace.")]
 pub struct GenerateArgs {
-    /// What kind of traffic.
+    /// The kind of traffic.
     #[arg(value_name = "KIND", value_parser = mix_parser())]
     pub kind: Mix,
-    /// What makes this trace differ from others of its kind.
+    /// The random seed.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-    /// Requests in it.
+    /// The number of requests.
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=REQUESTS_MAX))]
     pub requests: u64,
-    /// The file to write; standard output without it.
+    /// The output file; standard output by default.
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
 }
 
 fn mix_parser() -> impl TypedValueParser<Value = Mix> {
     PossibleValuesParser::new(Mix::ALL.map(Mix::name))
-        .try_map(|name| Mix::named(&name).ok_or("no kind has this name"))
+        .try_map(|name| Mix::named(&name).ok_or("unknown traffic kind"))
 }
 
 /// Makes the trace and writes it to its file, or else to `to`; answers what it is, in a line.
@@ -65,7 +65,7 @@ pub fn generate(args: &GenerateArgs, to: &mut dyn Write) -> Result<String, Gener
         source,
     })?;
     Ok(format!(
-        "{}: {} requests, {} blocks asked for, {} different, {} tokens a block",
+        "{}: {} requests, {} blocks requested, {} distinct, {} tokens per block",
         made.name,
         made.requests.len(),
         made.touches(),
@@ -92,7 +92,7 @@ impl GenerateError {
 
     /// What to do about it.
     pub const fn hint(&self) -> &'static str {
-        "name a file in a folder that exists and may be written to"
+        "specify a file in an existing, writable directory"
     }
 }
 

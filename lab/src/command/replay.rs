@@ -23,50 +23,50 @@ const STDIN: &str = "-";
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Examples:
-  ultrakv lab replay conversation_trace.jsonl                     every policy at 1, 2.5, 5 and 10 % of the different blocks
+  ultrakv lab replay conversation_trace.jsonl                     every policy at 1, 2.5, 5 and 10 % of the distinct blocks
   ultrakv lab replay trace.csv --policies lru,adaptive --capacities 1000,5% --format json
   ultrakv lab replay trace.jsonl --picture curves.svg
-  ultrakv lab replay trace.jsonl --strategies                     the documented strategies, each in the bytes that its blocks take
+  ultrakv lab replay trace.jsonl --strategies                     the documented strategies, each at its stored block size
   ultrakv lab generate chat --seed 7 | ultrakv lab replay -
 
-A hit is a block found without a gap from the root of its chain. `opt` is what a policy that knows the future would hit.")]
+A hit is a block found without a gap from the root of its chain. `opt` is the offline optimum, which knows the future.")]
 pub struct ReplayArgs {
     /// The trace; `-` is standard input.
     #[arg(value_name = "TRACE")]
     pub trace: PathBuf,
-    /// How it is written. Without it: our own form by its first line, CSV by the file's ending, else Mooncake's.
+    /// The trace format. By default, UltraKV's is detected by its first line and CSV by the file extension; otherwise Mooncake's.
     #[arg(long, value_enum, value_name = "FORM")]
     pub from: Option<TraceForm>,
-    /// Policies, separated by commas; all without it.
+    /// Policies, separated by commas; all by default.
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = policy_parser())]
     pub policies: Vec<PolicyKind>,
-    /// The documented strategies instead of policies, each over blocks as small as it stores them.
+    /// Replay the documented strategies instead of policies, each at the block size that it stores.
     #[arg(long, conflicts_with = "policies")]
     pub strategies: bool,
-    /// Room, separated by commas: percent of the trace's different blocks, or numbers of blocks.
+    /// Cache capacities, separated by commas: percentages of the trace's distinct blocks, or numbers of blocks.
     #[arg(
         long,
-        value_name = "ROOM",
+        value_name = "CAPACITY",
         value_delimiter = ',',
         default_value = "1%,2.5%,5%,10%"
     )]
     pub capacities: Vec<Capacity>,
-    /// Shards that share the room, as those of all nodes of a cluster do: each holds runs of chains and evicts by itself.
+    /// The number of shards that share the capacity, as in a cluster: each holds runs of chains and evicts independently.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub shards: u16,
-    /// What a block is taken to save: `blocks` counts each the same, `flops` at what computing it again costs.
+    /// The cost model: `blocks` weighs all blocks equally, `flops` weighs each by its recompute cost.
     #[arg(long, value_enum, default_value_t)]
     pub cost: Cost,
-    /// Where policies that draw by chance begin.
+    /// The seed for randomized policies.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub seed: u64,
-    /// Bytes of a token's keys and values, for hits in bytes; without it what 32 layers of 8 heads of 128 numbers take in 16 bits.
+    /// Bytes of K/V per token, for hits in bytes. The default is for 32 layers, 8 heads and 128 dimensions at 16 bits.
     #[arg(long, value_name = "BYTES", default_value_t = 128 << 10, value_parser = clap::value_parser!(u64).range(1..))]
     pub token_bytes: u64,
-    /// How the figures are printed.
+    /// The output format.
     #[arg(short = 'o', long, alias = "output", value_enum, default_value_t)]
     pub format: Form,
-    /// Draw hits over room, a curve a policy, into this SVG file; needs two capacities.
+    /// Plot hit ratio against capacity, one curve per policy, in this SVG file; needs at least two capacities.
     #[arg(long, value_name = "FILE", value_parser = crate::form::svg_file)]
     pub picture: Option<PathBuf>,
 }
@@ -74,11 +74,11 @@ pub struct ReplayArgs {
 /// How a trace is written, as it is typed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum TraceForm {
-    /// JSON lines with `timestamp` and `hash_ids`; 512 tokens a block.
+    /// JSON lines with `timestamp` and `hash_ids`; 512 tokens per block.
     Mooncake,
     /// libCacheSim's CSV with a header that names the columns `time` and `obj_id`.
     Csv,
-    /// Our own: Mooncake's after a line that says how many tokens a block has.
+    /// Mooncake's format, preceded by a line that gives the tokens per block.
     Ultrakv,
 }
 
@@ -95,7 +95,7 @@ impl TraceForm {
 fn policy_parser() -> impl TypedValueParser<Value = PolicyKind> {
     let names = PolicyKind::all().map(|kind| kind.recipe().name);
     PossibleValuesParser::new(names)
-        .try_map(|name| PolicyKind::named(&name).ok_or("no policy has this name"))
+        .try_map(|name| PolicyKind::named(&name).ok_or("unknown policy"))
 }
 
 /// Replays what is asked for and answers the text to print. `progress` is told how many blocks were asked for so far, of how many.
@@ -225,10 +225,10 @@ impl ReplayError {
     /// What to do about it.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Open { .. } => "name a file that exists and may be read, or `-`",
+            Self::Open { .. } => "specify an existing, readable file, or `-`",
             Self::Trace { source, .. } => source.hint(),
             Self::Report(error) => error.hint(),
-            Self::Write { .. } => "name a file in a folder that exists and may be written to",
+            Self::Write { .. } => "specify a file in an existing, writable directory",
         }
     }
 }

@@ -61,7 +61,7 @@ pub enum TraceError {
     },
     /// One id stands after two different ones, so ids are contents of single blocks and not of prefixes.
     #[error(
-        "line {line}: block {id} follows {after:?} here and something else before; ids must name whole prefixes"
+        "line {line}: block {id} follows {after:?} here but had a different parent earlier; an id must identify a whole prefix"
     )]
     NotChained {
         /// From 1.
@@ -90,12 +90,12 @@ impl TraceError {
     /// What to do about it.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Io { .. } => "check that the file is there and may be read",
+            Self::Io { .. } => "check that the file exists and is readable",
             Self::Malformed { .. } => "check --from: mooncake, csv or ultrakv",
             Self::NotChained { .. } => {
-                "re-chain the ids: each must stand for its block and everything before it"
+                "renumber the ids: each must identify its block and all blocks before it"
             }
-            Self::Empty => "name a file with at least one request",
+            Self::Empty => "specify a file with at least one request",
         }
     }
 }
@@ -181,7 +181,7 @@ pub fn read(name: &str, format: Format, mut from: impl BufRead) -> Result<Trace,
                 let blocks = ids.chain(&mut trace, &parsed.hash_ids, line)?;
                 if !blocks.is_empty() {
                     let at_ms = millis(parsed.timestamp)
-                        .ok_or_else(|| malformed(line, "a negative time"))?;
+                        .ok_or_else(|| malformed(line, "negative timestamp"))?;
                     trace.requests.push(Request { at_ms, blocks });
                 }
             }
@@ -203,7 +203,7 @@ fn header(row: &str) -> Result<u32, TraceError> {
     if header.ultrakv_trace != 1 || header.block_tokens == 0 {
         return Err(malformed(
             1,
-            "want version 1 and at least one token a block",
+            "expected version 1 and at least one token per block",
         ));
     }
     Ok(header.block_tokens)
@@ -221,7 +221,7 @@ impl Columns {
         let header = header.trim_start_matches(['\u{feff}', '#']);
         let place = |names: &[&str]| {
             let of = |name: &&str| cells(header).position(|cell| cell.eq_ignore_ascii_case(name));
-            let lacks = || format!("no column is called {}", names.join(" or "));
+            let lacks = || format!("no column is named {}", names.join(" or "));
             let found = names.iter().find_map(of);
             found.ok_or_else(|| malformed(line, lacks()))
         };
@@ -240,7 +240,7 @@ impl Columns {
         let (time, id) = (cell(self.time)?, cell(self.id)?);
         let time: f64 = time.parse().map_err(|error| malformed(line, error))?;
         let id = id.parse().map_err(|error| malformed(line, error))?;
-        let at_ms = millis(time * 1_000.0).ok_or_else(|| malformed(line, "a negative time"))?;
+        let at_ms = millis(time * 1_000.0).ok_or_else(|| malformed(line, "negative timestamp"))?;
         Ok((at_ms, id))
     }
 }
@@ -302,7 +302,7 @@ mod tests {
             assert_eq!(trace.requests[2].at_ms, 8_000);
         }
         let error = read_str(Format::CacheSimCsv, "time,what\n1,2\n").unwrap_err();
-        assert!(error.to_string().contains("called obj_id"), "{error}");
+        assert!(error.to_string().contains("named obj_id"), "{error}");
     }
 
     #[test]
