@@ -34,7 +34,7 @@ pub const AGENTS: &[Agent] = &[
                     needed("target_audience", "Whom it is for"),
                     optional("budget", "What may be spent"),
                     optional("duration", "How long it runs"),
-                    optional("goals", "What it shall reach"),
+                    optional("goals", "What it should achieve"),
                 ],
                 task: "Plan a marketing campaign for the product and audience given.",
                 sections: &[
@@ -135,7 +135,7 @@ pub const AGENTS: &[Agent] = &[
                 description_en: "Forecasts sales from data",
                 inputs: &[
                     needed("history", "Past sales"),
-                    needed("period", "What is to be foreseen"),
+                    needed("period", "What to forecast"),
                     optional("factors", "What may change them"),
                 ],
                 task: "Forecast sales for the period given from the history given, with a cautious, a likely and a bold case, and say how each is reached.",
@@ -154,7 +154,7 @@ pub const AGENTS: &[Agent] = &[
             Capability {
                 name: "process_optimization",
                 description_es: "Mejora un proceso",
-                description_en: "Betters a process",
+                description_en: "Improves a process",
                 inputs: &[
                     needed("process", "The process as it is"),
                     optional("problems", "What goes wrong"),
@@ -167,10 +167,10 @@ pub const AGENTS: &[Agent] = &[
             Capability {
                 name: "resource_planning",
                 description_es: "Planifica personas, medios y plazos",
-                description_en: "Plans people, means and times",
+                description_en: "Plans staff, resources and schedules",
                 inputs: &[
                     needed("work", "What is to be done"),
-                    needed("resources", "What there is"),
+                    needed("resources", "What is available"),
                     optional("deadline", "By when"),
                 ],
                 task: "Plan the people, means and times that the work given takes.",
@@ -183,7 +183,7 @@ pub const AGENTS: &[Agent] = &[
                 description_en: "Designs quality control",
                 inputs: &[
                     needed("subject", "The product or process"),
-                    optional("standards", "What it must keep"),
+                    optional("standards", "Which standards it must meet"),
                     optional("incidents", "What went wrong before"),
                 ],
                 task: "Design quality control for the product or process given: criteria, checks, what happens when a check fails.",
@@ -215,7 +215,7 @@ pub const AGENTS: &[Agent] = &[
             Capability {
                 name: "performance_management",
                 description_es: "Prepara una evaluación del desempeño",
-                description_en: "Prepares a review of performance",
+                description_en: "Prepares a performance review",
                 inputs: &[
                     needed("role", "The role"),
                     needed("goals", "What was agreed"),
@@ -258,8 +258,8 @@ pub const AGENTS: &[Agent] = &[
                 description_en: "Draws up a financial plan",
                 inputs: &[
                     needed("situation", "Income, costs, debts, cash"),
-                    needed("period", "Which time"),
-                    optional("goals", "What shall be reached"),
+                    needed("period", "Which period"),
+                    optional("goals", "What should be achieved"),
                 ],
                 task: "Draw up a financial plan for the period given.",
                 sections: &["Situation", "Plan", "Cash flow", "Risks"],

@@ -50,10 +50,10 @@ impl AgentError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::InputsMissing { .. } => {
-                "give each required input; the agent's capabilities list them"
+                "provide every required input; the agent's capabilities list them"
             }
-            Self::InputsUnknown { .. } => "give only inputs that the agent's capabilities list",
-            Self::InputsTooLong => "shorten the inputs to 20 000 characters together",
+            Self::InputsUnknown { .. } => "provide only inputs that the agent's capabilities list",
+            Self::InputsTooLong => "shorten the inputs to 20 000 characters in total",
         }
     }
 }

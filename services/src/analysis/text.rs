@@ -22,13 +22,13 @@ pub enum AnalysisError {
     #[error("the text has more than {TEXT_CHARACTERS_MAX} characters")]
     TooLong,
     /// A shingle's width outside 1..=8.
-    #[error("a shingle of {words} words")]
+    #[error("a shingle width of {words} words is out of range")]
     BadWidth {
         /// The width asked for.
         words: usize,
     },
     /// A threshold outside 0..=1.
-    #[error("a threshold of {threshold}")]
+    #[error("a threshold of {threshold} is out of range")]
     BadThreshold {
         /// The threshold asked for.
         threshold: f64,
@@ -56,8 +56,8 @@ impl AnalysisError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::TooShort { .. } => "send at least 10 characters",
-            Self::TooLong => "send at most 50 000 characters, or cut the text and send its parts",
-            Self::BadWidth { .. } => "choose 1 to 8 words a shingle; 3 is usual",
+            Self::TooLong => "send at most 50 000 characters, or split the text and send each part",
+            Self::BadWidth { .. } => "choose 1 to 8 words per shingle; 3 is usual",
             Self::BadThreshold { .. } => "choose a threshold from 0 to 1; 0.8 is usual",
             Self::OtherSignature => "make both signatures with the same width and seed",
         }

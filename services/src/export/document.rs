@@ -317,7 +317,7 @@ fn read_section(section: &SectionSource, notes: &mut Notes) -> Result<Section, E
 fn metadata(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, ExportError> {
     at_most(given.len(), "the metadata", "entries", METADATA_MAX)?;
     let pairs = given.iter().map(|(name, value)| {
-        let name = short(name, "a metadatum's name", NAME_CHARACTERS_MAX)?;
+        let name = short(name, "a metadata key", NAME_CHARACTERS_MAX)?;
         Ok((name, short(value, "a metadatum", VALUE_CHARACTERS_MAX)?))
     });
     let pairs: Vec<_> = pairs.collect::<Result<_, ExportError>>()?;

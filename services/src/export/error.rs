@@ -88,7 +88,7 @@ impl ExportError {
             Self::BadLanguage { .. } => "write the language as es, en or es-MX",
             Self::UnknownFormat { .. } => "choose pdf, docx, html, markdown, rtf, txt, json or xml",
             Self::Unwritable { .. } => {
-                "the pdf fonts have Latin, Greek and Cyrillic: replace these characters, or export as html or docx"
+                "the pdf fonts cover Latin, Greek and Cyrillic: replace these characters, or export as html or docx"
             }
             Self::TooManyPages { .. } => "shorten the document, or export its parts",
             Self::Writer { .. } => "try another format, and report this with the document",

@@ -126,7 +126,7 @@ impl Workflow {
                 &mut found,
                 ProblemKind::StepUnreachable,
                 step,
-                format!("nothing leads to `{}`", step.name),
+                format!("step `{}` is unreachable", step.name),
             );
         }
         if found.is_empty() {
@@ -245,7 +245,7 @@ fn check_steps(
                     found,
                     ProblemKind::StepTypeUnknown,
                     step,
-                    format!("`{given}` is not a type of step"),
+                    format!("`{given}` is not a step type"),
                 );
             }
         }
@@ -262,7 +262,7 @@ fn check_steps(
                 found,
                 ProblemKind::StepUnknown,
                 step,
-                format!("`{}` leads to `{target}`, which is no step", step.name),
+                format!("`{}` leads to `{target}`, which is not a step", step.name),
             );
         }
     }
@@ -389,7 +389,7 @@ fn check_cycles(definition: &Definition, found: &mut Vec<Problem>) {
             found,
             ProblemKind::StepsInACycle,
             step,
-            format!("steps lead back to themselves: {}", names.join(", ")),
+            format!("steps form a cycle: {}", names.join(", ")),
         );
     }
 }

@@ -28,7 +28,7 @@ pub(crate) enum ExpressionError {
     #[error("an expression has more than {EXPRESSION_BYTES_MAX} bytes")]
     TooLong,
     #[error(
-        "`*` and `~` can grow values without bound; multiply numbers by `a|times(b)`, join texts by `+`"
+        "`*` and `~` can grow values without bound; multiply numbers with `a|times(b)`, and join strings with `+`"
     )]
     Grows,
     #[error("`{{{{` without `}}}}`")]

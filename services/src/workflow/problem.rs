@@ -64,7 +64,7 @@ impl ProblemKind {
                 "step_name_malformed",
                 "name the step with 1 to 64 letters, digits, `_` or `-`, not beginning with a digit",
             ),
-            Self::StepNameTwice => ("step_name_twice", "give each step a name of its own"),
+            Self::StepNameTwice => ("step_name_twice", "give each step a unique name"),
             Self::StepTypeUnknown => (
                 "step_type_unknown",
                 "choose task, condition, parallel, sequence, loop, api_call, document_generation or notification",
@@ -72,19 +72,19 @@ impl ProblemKind {
             Self::StepUnknown => ("step_unknown", "name a step of this workflow"),
             Self::StepUnreachable => (
                 "step_unreachable",
-                "point to the step from another, or drop it",
+                "link to the step from another step, or remove it",
             ),
             Self::StepsInACycle => (
                 "steps_in_a_cycle",
-                "repeat steps with a loop, which has a limit",
+                "use a loop step to repeat steps; it has an iteration limit",
             ),
             Self::StepsWithinMissing => (
                 "steps_within_missing",
-                "name the steps within in parallel_steps",
+                "list the nested steps in parallel_steps",
             ),
             Self::StepsWithinMisplaced => (
                 "steps_within_misplaced",
-                "only parallel, sequence and loop have parallel_steps; others use next_steps",
+                "use parallel_steps only in parallel, sequence and loop steps; use next_steps in the others",
             ),
             Self::ConditionsMissing => (
                 "conditions_missing",
@@ -92,7 +92,7 @@ impl ProblemKind {
             ),
             Self::BranchMisplaced => (
                 "branch_misplaced",
-                "only a condition's conditions have a next_step",
+                "use next_step only in the conditions of a condition step",
             ),
             Self::ExpressionMalformed => (
                 "expression_malformed",

@@ -133,15 +133,19 @@ impl RunError {
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self.code.as_str() {
-            "step_failed" => "see the step's error; raise max_retries if it fails by chance",
+            "step_failed" => "see the step's error; raise max_retries if the failure is transient",
             "step_timed_out" => "raise the step's timeout, or give it less to do",
-            "expression_failed" => "correct the expression; steps are steps.NAME.output",
+            "expression_failed" => {
+                "correct the expression; refer to a step's output as steps.NAME.output"
+            }
             "expressions_too_costly" => {
                 "use fewer and shorter expressions, or smaller variables and outputs"
             }
-            "outputs_too_large" => "have steps return less: 64 KiB a step, 1 MiB a run",
-            "run_too_long" => "lower max_iterations: a run begins at most 5000 steps",
-            _ => "nest fewer parallel steps: at most 64 side by side",
+            "outputs_too_large" => {
+                "return less from steps: at most 64 KiB per step and 1 MiB per run"
+            }
+            "run_too_long" => "lower max_iterations: a run can start at most 5000 steps",
+            _ => "nest fewer parallel steps: at most 64 can run concurrently",
         }
     }
 }
@@ -375,6 +379,6 @@ impl InputsTooLarge {
     /// What to do about it.
     #[must_use]
     pub const fn hint(self) -> &'static str {
-        "send less, or have a step fetch it"
+        "send smaller inputs, or have a step fetch the data"
     }
 }

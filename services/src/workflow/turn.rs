@@ -176,7 +176,7 @@ impl<'r> Turn<'r> {
         }
         if self.run.outputs_bytes > OUTPUTS_BYTES_MAX {
             return Err(too_large(format!(
-                "outputs together have {} bytes",
+                "the outputs total {} bytes",
                 self.run.outputs_bytes
             )));
         }

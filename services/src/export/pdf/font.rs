@@ -70,7 +70,7 @@ impl Typeface {
         };
         let face = Face::parse(bytes, 0).map_err(|error| failed(&error.to_string()))?;
         let font =
-            Font::new(bytes.into(), 0).ok_or_else(|| failed("a font of ours does not load"))?;
+            Font::new(bytes.into(), 0).ok_or_else(|| failed("a bundled font failed to load"))?;
         let units_per_em = f32::from(face.units_per_em());
         Ok(Self {
             face,

@@ -98,7 +98,7 @@ impl Turn<'_> {
         let source = source.clone();
         self.run.executions += 1;
         if self.run.executions > EXECUTIONS_MAX {
-            let detail = format!("the run began more than {EXECUTIONS_MAX} steps");
+            let detail = format!("the run started more than {EXECUTIONS_MAX} steps");
             return Err(Broken {
                 code: "run_too_long",
                 step: source.name,
@@ -162,7 +162,7 @@ impl Turn<'_> {
     fn fork(&mut self, id: u32, source: &StepSource) -> Result<(), Broken> {
         let open = source.parallel_steps.len();
         if self.run.strands.len() + open > STRANDS_MAX {
-            let detail = format!("more than {STRANDS_MAX} steps would go on side by side");
+            let detail = format!("more than {STRANDS_MAX} steps would run concurrently");
             return Err(Broken {
                 code: "run_too_wide",
                 step: source.name.clone(),
@@ -292,7 +292,8 @@ impl Turn<'_> {
             return Err(Broken {
                 code: "expressions_too_costly",
                 step: source.name.clone(),
-                detail: "too many or too long expressions over too large values".to_owned(),
+                detail: "the expressions are too many or too long for the size of their values"
+                    .to_owned(),
             });
         }
         Ok(context! { loop => context! { index => round_of(run, id) }, ..base.clone() })
