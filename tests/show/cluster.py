@@ -56,7 +56,7 @@ def can(scenario):
     """Whether a scenario can be played on this machine; says so aloud when it cannot."""
     listed = subprocess.run([build(), "list"], check=True, capture_output=True, text=True).stdout
     line = next(line for line in listed.splitlines() if line.split()[0] == scenario)
-    if line.endswith("(not here)"):
+    if line.endswith("(unavailable here)"):
         print("SKIPPED:", line, flush=True)
         return False
     return True

@@ -14,7 +14,7 @@ use ultrakv_chaos::live::shell::missing;
 use ultrakv_chaos::live::tools::TOOLS;
 use ultrakv_chaos::live::{calm, grow, hostile, run};
 
-/// Breaks live clusters on purpose.
+/// Injects faults into live clusters.
 #[derive(Parser)]
 struct Arguments {
     #[command(subcommand)]
@@ -23,34 +23,34 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Prove every tool on this machine, with evidence; exit 1 when one fails or cannot be tried. What the kernel lacks and another
-    /// tool does is skipped.
+    /// Check that every fault tool works on this machine; exit 1 if one fails or cannot be run. A tool that the kernel lacks is
+    /// skipped if another covers its faults.
     Tools {
-        /// Only tools whose name begins so.
+        /// Check only tools whose name has this prefix.
         #[arg(default_value = "")]
         prefix: String,
-        /// What the dice of relay and load begin with.
+        /// The random seed of the relay and the load.
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
     /// List every scenario.
     List,
-    /// Play a scenario on a cluster of real processes; exit 1 when a promise was not kept.
+    /// Run a scenario on a cluster of real processes; exit 1 if a guarantee or latency target is violated.
     Run(RunArguments),
-    /// Watch a cluster under load on a saturated machine; exit 1 when anything changed hands.
+    /// Watch a cluster under load on a saturated machine; exit 1 if the leader, the members or a slot's owner changed.
     Calm {
         /// Nodes.
         #[arg(long, default_value_t = 3)]
         nodes: usize,
-        /// How long.
+        /// Duration in seconds.
         #[arg(long, default_value_t = 600)]
         seconds: u64,
         #[command(flatten)]
         common: Common,
     },
-    /// Add a node under load; exit 1 when more slots moved than had to, or they lie unevenly.
+    /// Add a node under load; exit 1 if more slots moved than necessary, or the result is unbalanced.
     Grow {
-        /// Nodes before.
+        /// Nodes before the join.
         #[arg(long, default_value_t = 3)]
         nodes: usize,
         /// How long clients are measured before and after.
@@ -59,7 +59,7 @@ enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Send everybody who must not come in; exit 1 when one was not refused, or did harm.
+    /// Connect invalid peers to a test cluster; exit 1 if one is accepted or harms the cluster.
     Hostile {
         #[command(flatten)]
         common: Common,
@@ -76,16 +76,16 @@ struct RunArguments {
     /// Nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     nodes: u64,
-    /// Rounds; the scenario's own number without it.
+    /// Rounds; by default, the scenario's own number.
     #[arg(long)]
     rounds: Option<u32>,
-    /// Clients of the load.
+    /// Clients that generate load.
     #[arg(long, default_value_t = 4)]
     clients: u32,
-    /// One more setting of every node; may be repeated.
+    /// An extra setting for every node; may be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// Judge answers alone, not how long anybody waited: for slow builds and machines.
+    /// Check correctness only and skip the latency targets, for slow builds and machines.
     #[arg(long)]
     untimed: bool,
     #[command(flatten)]
@@ -94,13 +94,13 @@ struct RunArguments {
 
 #[derive(Args)]
 struct Common {
-    /// What the dice begin with.
+    /// The random seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Write the figures to this file as JSON.
+    /// Write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Break the binary of the release build instead of this program's own profile.
+    /// Test the release build of the node instead of the build with this program's profile.
     #[arg(long)]
     release: bool,
 }
@@ -189,7 +189,7 @@ fn tools(prefix: &str, seed: u64) -> bool {
 fn list() -> bool {
     for scenario in SCENARIOS {
         let ground = if scenario.ground.missing().is_some() {
-            "  (not here)"
+            "  (unavailable here)"
         } else {
             ""
         };
@@ -199,8 +199,12 @@ fn list() -> bool {
 }
 
 fn play(arguments: &RunArguments) -> Result<bool> {
-    let scenario = find(&arguments.scenario)
-        .with_context(|| format!("no scenario {}; `list` names them", arguments.scenario))?;
+    let scenario = find(&arguments.scenario).with_context(|| {
+        format!(
+            "unknown scenario {}; `list` shows the available ones",
+            arguments.scenario
+        )
+    })?;
     let common = &arguments.common;
     common.binary()?;
     let setup = Setup {
@@ -226,7 +230,7 @@ fn keep_calm(nodes: usize, seconds: u64, common: &Common) -> Result<bool> {
     common.binary()?;
     let report = calm::run(nodes, seconds, common.seed)?;
     println!(
-        "{} nodes, {} s, {} spinners, {} % idle, {} looks ({} unanswered), {} changes, {} calls explained",
+        "{} nodes, {} s, {} spinners, {} % idle, {} polls ({} unanswered), {} changes, {} calls checked",
         report.nodes,
         report.seconds,
         report.spinners,
@@ -248,7 +252,7 @@ fn add_one(nodes: usize, phase_seconds: u64, common: &Common) -> Result<bool> {
     common.binary()?;
     let report = grow::run(nodes, phase_seconds, common.seed)?;
     println!(
-        "{} slots moved, {} had to; settled after {} ms",
+        "{} slots moved, minimum {}; settled after {} ms",
         report.moved, report.moved_min, report.settled_ms
     );
     println!("slots owned and quota: {:?}", report.owned_and_quota);

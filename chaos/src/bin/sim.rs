@@ -18,7 +18,7 @@ use serde::Serialize;
 use ultrakv_actors::Clock;
 use ultrakv_chaos::sim::{Bug, Coverage, Plan, Report, Seen, replay, run};
 
-/// The whole protocol from a seed, judged at every step.
+/// Simulates the cluster protocols from a seed and checks invariants at every step.
 #[derive(Parser)]
 struct Arguments {
     #[command(subcommand)]
@@ -32,7 +32,7 @@ struct Arguments {
 enum Output {
     /// One JSON document.
     Json,
-    /// Lines for people.
+    /// Human-readable lines.
     Table,
 }
 
@@ -41,19 +41,19 @@ struct Shape {
     /// Voters; drawn from the seed when not given.
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=5))]
     nodes: Option<u8>,
-    /// Simulated seconds of one seed; it ends with the first calm after them.
+    /// Simulated seconds per seed; the run ends with the next fault-free period after that.
     #[arg(long, default_value_t = 30)]
     seconds_simulated: u64,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a batch of seeds; exit 1 when something is wrong, or when a kind of fault was not exercised.
+    /// Run a batch of seeds; exit 1 on a violation, or if a kind of fault was not exercised.
     Run {
-        /// How many.
+        /// The number of seeds.
         #[arg(long, default_value_t = 200)]
         seeds: u64,
-        /// The first.
+        /// The first seed.
         #[arg(long, default_value_t = 1)]
         from: u64,
         /// Stop after this much real time, however many seeds are left.
@@ -62,7 +62,7 @@ enum Command {
         #[command(flatten)]
         shape: Shape,
     },
-    /// Run one seed, and show what led to what is wrong.
+    /// Run one seed, and show the events that led to a violation.
     Replay {
         /// The seed.
         seed: u64,
@@ -72,9 +72,9 @@ enum Command {
         #[command(flatten)]
         shape: Shape,
     },
-    /// Plant each bug, and look for a seed that sees it; exit 1 when one is not seen.
+    /// Plant each bug, and search for a seed that catches it; exit 1 if one is not caught.
     Bugs {
-        /// Seeds tried for each.
+        /// Seeds to try per bug.
         #[arg(long, default_value_t = 400)]
         seeds: u64,
         /// Only the bug of this name.
@@ -174,7 +174,7 @@ fn find(name: &str) -> anyhow::Result<Bug> {
     let bug = Bug::find(name).with_context(|| {
         let names: Vec<&str> = Bug::ALL.iter().map(|bug| bug.name()).collect();
         format!(
-            "no planted bug is named {name:?}; there are {}",
+            "unknown planted bug {name:?}; choose one of {}",
             names.join(", ")
         )
     })?;
@@ -288,7 +288,7 @@ fn show(report: &Report, plan: &Plan) {
             "seed {}: at {} us, slot {:?}: {}",
             report.seed, violation.at_us, violation.slot, violation.what
         );
-        eprintln!("again with: {}", command_of(report.seed, plan));
+        eprintln!("replay with: {}", command_of(report.seed, plan));
     }
 }
 
@@ -307,7 +307,7 @@ fn replay_one(seed: u64, plan: &Plan, output: Output) -> anyhow::Result<ExitCode
             if report.violation.is_some() {
                 "WRONG"
             } else {
-                "nothing wrong"
+                "no violation"
             }
         );
     }
@@ -340,10 +340,10 @@ fn hunt(seeds: u64, only: Option<Bug>, shape: Shape, output: Output) -> anyhow::
         }
         match (&catch.seed, &catch.what) {
             (Some(seed), Some(what)) => {
-                eprintln!("{}: seen by seed {seed}: {what}", bug.name());
-                eprintln!("  again with: {}", command_of(*seed, &plan));
+                eprintln!("{}: caught by seed {seed}: {what}", bug.name());
+                eprintln!("  replay with: {}", command_of(*seed, &plan));
             }
-            _ => eprintln!("{}: NOT SEEN in {seeds} seeds", bug.name()),
+            _ => eprintln!("{}: NOT CAUGHT in {seeds} seeds", bug.name()),
         }
         catches.push(catch);
     }

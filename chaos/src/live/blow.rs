@@ -74,9 +74,7 @@ impl Aim {
             _ => None,
         };
         let victim = match who {
-            Some(Who::Owner) => *dice
-                .pick(&owners)
-                .context("nobody but the leader owns a slot")?,
+            Some(Who::Owner) => *dice.pick(&owners).context("only the leader owns slots")?,
             Some(Who::Leader) | None => leader,
         };
         let calm = running
@@ -147,14 +145,14 @@ impl Aim {
         let evidence = self.taken_over(&stage.cluster)?;
         let cluster = &mut stage.cluster;
         let former = cluster.wipe(self.victim)?;
-        let other = *cluster.running().first().context("nobody is left")?;
+        let other = *cluster.running().first().context("no node is running")?;
         cluster.wait("the dead member is forgotten", NOTICED_WITHIN, |cluster| {
             cluster.forget(other, &former)
         })?;
         cluster.restart(self.victim)?;
         let now = cluster.id(self.victim)?;
         if now == former {
-            bail!("the wiped node came back as itself");
+            bail!("the wiped node came back with its old id");
         }
         Ok(format!("{evidence}; came back under a new id"))
     }
@@ -184,12 +182,12 @@ impl Aim {
         Ok(match leader {
             Ok(leader) if leader != self.leader => {
                 format!(
-                    "it stood still; {} led, then {}",
+                    "paused; the leader changed from {} to {}",
                     name(self.leader),
                     name(leader)
                 )
             }
-            _ => format!("it stood still; {} kept leading", name(self.leader)),
+            _ => format!("paused; {} stayed leader", name(self.leader)),
         })
     }
 
@@ -211,7 +209,10 @@ impl Aim {
     /// What the others must have noticed: another leads, and what the victim owned is others'. Asks for every slot twice, megabytes
     /// through a node that probes ask too: after a death nobody measures any more.
     fn taken_over(&self, cluster: &TestCluster) -> Result<String> {
-        let witness = *self.calm.first().context("nobody is left to ask")?;
+        let witness = *self
+            .calm
+            .first()
+            .context("no unaffected node is left to query")?;
         let victim = cluster.id(self.victim)?;
         let leader = cluster.wait("another leader", NOTICED_WITHIN, |cluster| {
             let view = cluster.view(witness)?;
@@ -225,7 +226,7 @@ impl Aim {
             bail!("the victim owned no slot");
         }
         cluster.wait(
-            "the victim's slots are others'",
+            "other nodes own the victim's slots",
             NOTICED_WITHIN,
             |cluster| match cluster.view(witness)?.owned().get(victim) {
                 None => Ok(()),
@@ -233,13 +234,13 @@ impl Aim {
             },
         )?;
         let changed = if self.victim == self.leader {
-            "another leads"
+            "the leader changed"
         } else {
             "the leader stayed"
         };
         if self.victim != self.leader && Some(leader.as_str()) != cluster.id(self.leader).ok() {
             return Ok(format!(
-                "{had} slots taken over, and another leads though the leader was left alone"
+                "{had} slots taken over, and the leader changed although it was not the target"
             ));
         }
         Ok(format!("{had} slots taken over, {changed}"))
@@ -253,7 +254,7 @@ impl Aim {
             .collect();
         let other = *others
             .first()
-            .context("there is nobody to be cut off from")?;
+            .context("there is no other node to partition from")?;
         Ok(match cut {
             Cut::Alone(_) => Shape::Split {
                 left: vec![self.victim],
@@ -268,7 +269,7 @@ impl Aim {
                 to: self.victim,
             },
             Cut::Bridge => {
-                let (middle, rest) = others.split_last().context("a bridge needs three")?;
+                let (middle, rest) = others.split_last().context("a bridge needs three nodes")?;
                 let (near, far) = rest.split_at(rest.len() / 2);
                 let mut left = near.to_vec();
                 left.push(self.victim);
@@ -286,7 +287,10 @@ impl Aim {
         watcher.begin();
         let ballast = stage.disk(self.victim)?.fill()?;
         let held = watcher.hold();
-        let witness = *self.calm.first().context("nobody is left to ask")?;
+        let witness = *self
+            .calm
+            .first()
+            .context("no unaffected node is left to query")?;
         let traffic = stage.traffic(witness, 0, SILENT_FOR)?;
         let process = stage.cluster.process_mut(self.victim)?;
         // Only news makes the log grow, and the load has none after its first moment.
@@ -301,7 +305,7 @@ impl Aim {
         stage.disk(self.victim)?.heal()?;
         held?;
         let ended = ended?;
-        let why = why.context("nothing shows that the node met its full disk")?;
+        let why = why.context("the node's log does not mention a full disk")?;
         if ended.code() != Some(FAILED) {
             bail!("the node on the full disk ended with {ended}; {why}");
         }
@@ -351,7 +355,7 @@ fn bitten(disorder: Disorder, datagrams: Counts, streams: Counts) -> Result<Stri
             disorder.duplicate_ppm > 0,
             datagrams.duplicated,
         ),
-        ("turned", disorder.corrupt_ppm > 0, datagrams.corrupted),
+        ("corrupted", disorder.corrupt_ppm > 0, datagrams.corrupted),
         ("lost", disorder.loss_ppm > 0, datagrams.lost),
     ];
     if let Some((what, ..)) = asked.iter().find(|(_, asked, count)| *asked && *count == 0) {
@@ -362,7 +366,7 @@ fn bitten(disorder: Disorder, datagrams: Counts, streams: Counts) -> Result<Stri
         .map(|(what, _, count)| format!("{count} {what}"))
         .collect();
     Ok(format!(
-        "datagrams: {}; streams: {} delayed, {} turned",
+        "datagrams: {}; streams: {} delayed, {} corrupted",
         told.join(", "),
         streams.delayed,
         streams.corrupted
@@ -395,7 +399,7 @@ fn churn(stage: &mut Stage, watcher: &mut dyn Watcher) -> Result<String> {
     drained?;
     stage.cluster.retire(at)?;
     Ok(format!(
-        "{owned} slots came to it and left again ({} changed hands)",
+        "{owned} slots moved to the new node and back ({} changed owner)",
         with.moved_since(&before)
     ))
 }
@@ -420,7 +424,10 @@ mod tests {
             ..Counts::default()
         };
         let told = bitten(disorder, did, Counts::default()).unwrap();
-        assert!(told.contains("9 delayed, 2 reordered, 1 turned;"), "{told}");
+        assert!(
+            told.contains("9 delayed, 2 reordered, 1 corrupted;"),
+            "{told}"
+        );
         let lazy = Counts {
             reordered: 0,
             ..did

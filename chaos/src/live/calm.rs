@@ -61,7 +61,7 @@ impl CalmReport {
         }
         if self.looks == 0 || self.unanswered * 2 > self.looks {
             return Some(format!(
-                "{} of {} looks were not answered",
+                "{} of {} polls were not answered",
                 self.unanswered, self.looks
             ));
         }
@@ -201,7 +201,7 @@ fn look(cluster: &TestCluster, clock: &Clock, seconds: u64, report: &mut CalmRep
         }
         thread::sleep(LOOK_EVERY);
     }
-    bail!("no node runs")
+    bail!("no node is running")
 }
 
 /// What is otherwise: epochs and terms only grow, so that a change and its undoing are seen too.
@@ -224,7 +224,7 @@ fn change(first: &View, now: &View) -> Option<String> {
         .map(|(was, is)| format!("{was:?} is {is:?}"))
         .next();
     let longer =
-        (first.ranges.len() != now.ranges.len()).then(|| "slots are cut otherwise".to_owned());
+        (first.ranges.len() != now.ranges.len()).then(|| "the slot ranges differ".to_owned());
     other.or(longer)
 }
 

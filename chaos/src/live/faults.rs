@@ -154,7 +154,7 @@ impl<'network> Fault<'network> {
         let evidence = evidence?;
         if evidence.packets == 0 {
             bail!(
-                "the fault {:?} hit no packet, so the run has shown nothing",
+                "the fault {:?} hit no packet, so the run proves nothing",
                 self.shape
             );
         }
@@ -195,7 +195,7 @@ fn rules_of(network: &Network, shape: &Shape, ear: usize) -> Result<Vec<String>>
         Shape::OneWay { .. } | Shape::Rate { .. } | Shape::Netem(_) => Vec::new(),
         Shape::Loss { ppm } => {
             if *ppm > PPM {
-                bail!("{ppm} of a million packets cannot be lost");
+                bail!("a loss rate of {ppm} ppm is out of range");
             }
             let others = network
                 .hosts()
@@ -246,7 +246,7 @@ fn table(rules: &[String]) -> String {
 /// The sum of all counters of a host's rules.
 fn dropped(host: &Host) -> Result<u64> {
     let text = host.run("nft", &["-j", "list", "table", "inet", TABLE])?;
-    let said: Value = serde_json::from_str(&text).context("what nft lists")?;
+    let said: Value = serde_json::from_str(&text).context("the output of nft")?;
     let objects = said.get("nftables").and_then(Value::as_array);
     let rules = objects
         .into_iter()
@@ -299,7 +299,7 @@ pub fn lacks_netem() -> Option<String> {
 /// How often a host's packets met a queue of this kind: for a rate, had to wait or were dropped for it.
 fn queued(host: &Host, kind: &str) -> Result<u64> {
     let text = host.run("tc", &["-s", "-j", "qdisc", "show", "dev", INTERFACE])?;
-    let said: Value = serde_json::from_str(&text).context("what tc lists")?;
+    let said: Value = serde_json::from_str(&text).context("the output of tc")?;
     let queues = said.as_array().into_iter().flatten();
     let ours = queues.filter(|queue| queue.get("kind").and_then(Value::as_str) == Some(kind));
     let counts = ours.map(|queue| {

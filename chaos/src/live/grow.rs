@@ -216,7 +216,7 @@ fn joined(cluster: &TestCluster, former: &[Job]) -> Result<()> {
             let mut jobs = cluster.jobs(0)?.into_iter();
             let is_new = |job: &Job| former.iter().all(|known| known.id != job.id);
             jobs.find(|job| job.kind == "join" && is_new(job))
-                .context("nobody joins")
+                .context("there is no join job")
         },
     )?;
     cluster.wait_job(0, &job.id)

@@ -124,10 +124,10 @@ impl Rows<'_> {
         for at in cluster.running() {
             let view = cluster.view(at)?;
             if view.members != self.before.members || view.leader != self.before.leader {
-                bail!("node {at} tells other members or another leader: {view:?}");
+                bail!("node {at} reports different members or a different leader: {view:?}");
             }
             if view.moved_since(&self.before) > 0 {
-                bail!("node {at} tells that slots moved");
+                bail!("node {at} reports that slots moved");
             }
             let door = self.stage.traffic(at, self.seed, SERVED_WITHIN)?;
             self.key += 1;
@@ -155,7 +155,10 @@ impl Rows<'_> {
 /// Resident memory of every node.
 fn resident(cluster: &TestCluster) -> Result<Vec<u64>> {
     let of = |at: usize| {
-        let pid = cluster.process(at)?.pid().context("a node does not run")?;
+        let pid = cluster
+            .process(at)?
+            .pid()
+            .context("a node is not running")?;
         let text = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = line
@@ -220,7 +223,7 @@ fn processes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
     for (name, what, certs, expected) in [
         (
             "strange",
-            "a node of a strange authority",
+            "a node from an unknown CA",
             &impostors.strange,
             STRANGE,
         ),
@@ -295,7 +298,7 @@ fn handshakes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
     let intruder = Intruder::new(&impostors.newcomer)?;
     let certificates: [(&str, Option<&Path>, &[&str]); 5] = [
         (
-            "TLS with a strange authority's certificate",
+            "TLS with a certificate from an unknown CA",
             Some(&impostors.strange),
             STRANGE,
         ),
@@ -385,10 +388,7 @@ fn floods(rows: &mut Rows<'_>, seed: u64) -> Result<()> {
             Err(_) => refused += 1,
         }
     }
-    let told = format!(
-        "{} connections that say nothing, {refused} refused",
-        open.len()
-    );
+    let told = format!("{} silent connections, {refused} refused", open.len());
     rows.note("a flood of silent connections", &told, &["connections"]);
     drop(open);
     rows.note("after the floods", "all as before", &["all as before"]);

@@ -74,7 +74,7 @@ impl Host {
             });
             inside
                 .join()
-                .map_err(|_| anyhow::anyhow!("the thread inside panicked"))?
+                .map_err(|_| anyhow::anyhow!("the thread in the namespace panicked"))?
         })
     }
 

@@ -136,7 +136,7 @@ impl Recorder {
             blocks_right: self.blocks_right.load(Ordering::Relaxed),
         };
         if verdict.acknowledged == 0 || verdict.found == 0 {
-            bail!("the run has shown nothing: {verdict:?}");
+            bail!("the run proves nothing: {verdict:?}");
         }
         Ok(verdict)
     }
@@ -179,7 +179,7 @@ mod tests {
                 .judge()
                 .unwrap_err()
                 .to_string()
-                .contains("shown nothing")
+                .contains("proves nothing")
         );
         record.call(1, 0, Op::Write(1), || Ok(Outcome::Done));
         record.call(1, 0, Op::Read, || Ok(Outcome::Value(Some(1))));

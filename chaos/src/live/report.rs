@@ -103,7 +103,7 @@ impl Report {
             if let (Some(found), Some(bound)) = (found, bound)
                 && found > bound
             {
-                failures.push(format!("{what}: {found} ms, promised {bound} ms"));
+                failures.push(format!("{what}: {found} ms, target {bound} ms"));
             }
         };
         over(
@@ -126,7 +126,7 @@ impl Report {
             if promise.entries_worst_ms.is_some_and(is_late) && round.entries.never > 0 {
                 let never = round.entries.never;
                 failures.push(format!(
-                    "round {}: {never} wishes for entries were never fulfilled",
+                    "round {}: {never} entry probes never succeeded",
                     round.number
                 ));
             }
@@ -159,7 +159,7 @@ impl Report {
         let _infallible = writeln!(
             text,
             "{} on {} nodes, seed {}: {} rounds; entries median {} ms, worst {} ms; blocks median {} ms, worst {} ms; \
-             {} calls explained, {} acknowledged, {} unknown",
+             {} calls checked, {} acknowledged, {} unknown",
             self.scenario,
             self.nodes,
             self.seed,

@@ -108,7 +108,9 @@ pub fn run(setup: &Setup, told: &mut dyn FnMut(&Round)) -> Result<Report> {
     for past in &played {
         let judged = reread(&stage, setup.seed, past).and_then(|()| past.record.judge().map(drop));
         if let Err(error) = judged {
-            report.failures.push(format!("after everything: {error:#}"));
+            report
+                .failures
+                .push(format!("after the last round: {error:#}"));
         }
     }
     report.hold(if setup.is_timed {
@@ -173,7 +175,9 @@ impl Wishes {
             let mut next = |of_victim: bool| {
                 let fits =
                     |key: &u32| owned(*key).is_some_and(|owner| (owner == victim) == of_victim);
-                numbers.find(fits).context("no entry's slot is owned so")
+                numbers
+                    .find(fits)
+                    .context("no key maps to a slot with the required owner")
             };
             keys.push((door, vec![next(true)?, next(false)?]));
         }
@@ -235,7 +239,7 @@ fn play(stage: &mut Stage, setup: &Setup, number: u32, dice: &mut Rng) -> Result
     let (blow, hold_ms) = setup
         .scenario
         .draw(number, dice)
-        .context("no fault to draw")?;
+        .context("no fault to choose from")?;
     let aim = Aim::take(&stage.cluster, blow, dice)?;
     let first = number.saturating_mul(KEYS_PER_ROUND);
     let wishes = Wishes::choose(&stage.cluster, &aim, setup.seed, first)?;
@@ -390,7 +394,7 @@ fn wait_served(
             let missing = wishes
                 .iter()
                 .find(|wish| !watch.sightings.all_since(&[**wish], since));
-            bail!("{missing:?} (door, wish) was not fulfilled within {waited} ms");
+            bail!("probe {missing:?} (node, operation) did not succeed within {waited} ms");
         }
         thread::sleep(LOOK_EVERY);
     }
@@ -418,7 +422,7 @@ fn reread(stage: &Stage, seed: u64, past: &Played) -> Result<()> {
                 thread::sleep(REREAD_AFTER);
             }
             if !answered {
-                bail!("entry {key} is not readable at node {at} when all is well");
+                bail!("entry {key} is not readable at node {at} although the cluster is healthy");
             }
         }
     }

@@ -273,7 +273,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "pause-leader",
-        "a leader that stands still and comes back",
+        "the leader is paused and resumed",
         LOOPBACK,
         &[Blow::Pause(Who::Leader)],
         (500, 10_000),
@@ -281,7 +281,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "pause-owner",
-        "an owner that stands still and comes back",
+        "an owner is paused and resumed",
         LOOPBACK,
         &[Blow::Pause(Who::Owner)],
         (500, 10_000),
@@ -289,7 +289,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "cut-leader",
-        "the leader alone on its side",
+        "the leader is partitioned from all other nodes",
         HOSTS,
         &[Blow::Cut(Cut::Alone(Who::Leader))],
         (2_000, 6_000),
@@ -297,7 +297,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "cut-owner",
-        "an owner alone on its side",
+        "an owner is partitioned from all other nodes",
         HOSTS,
         &[Blow::Cut(Cut::Alone(Who::Owner))],
         (2_000, 6_000),
@@ -305,7 +305,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "cut-one-way",
-        "one direction only, to or from the leader",
+        "a one-way partition, to or from the leader",
         HOSTS,
         &[Blow::Cut(Cut::LeaderUnheard), Blow::Cut(Cut::LeaderDeaf)],
         (4_000, 6_000),
@@ -313,7 +313,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "cut-bridge",
-        "two sides that one node in the middle hears",
+        "a partition with one node that reaches both sides",
         HOSTS,
         &[Blow::Cut(Cut::Bridge)],
         (4_000, 6_000),
@@ -321,7 +321,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "loss",
-        "lost packets between all hosts",
+        "packet loss between all hosts",
         HOSTS,
         &[Blow::Loss(20_000), Blow::Loss(100_000), Blow::Loss(300_000)],
         (4_000, 8_000),
@@ -329,7 +329,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "rate",
-        "narrow links between all hosts",
+        "limited bandwidth between all hosts",
         HOSTS,
         &[Blow::Rate(8_192), Blow::Rate(32_768)],
         (4_000, 8_000),
@@ -337,7 +337,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "relay-slow",
-        "everything late by 20 to 40 ms",
+        "all traffic delayed by 20 to 40 ms",
         RELAYS,
         &[Blow::Relays(SLOW)],
         (4_000, 8_000),
@@ -345,7 +345,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "relay-shuffled",
-        "reordered and doubled datagrams",
+        "reordered and duplicated datagrams",
         RELAYS,
         &[Blow::Relays(SHUFFLED)],
         (4_000, 8_000),
@@ -353,7 +353,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "relay-damaged",
-        "turned bits, losses, duplicates",
+        "bit flips, losses, duplicates",
         RELAYS,
         &[Blow::Relays(DAMAGED)],
         (4_000, 8_000),
@@ -361,7 +361,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "netem",
-        "late, reordered, doubled and damaged packets of every kind, where the kernel can",
+        "delayed, reordered, duplicated and corrupted packets of every kind, if the kernel supports it",
         NETEM,
         &[Blow::Netem(SHUFFLED), Blow::Netem(DAMAGED)],
         (4_000, 8_000),
@@ -369,7 +369,7 @@ pub const SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "disk-full",
-        "a node whose disk takes nothing more",
+        "a node whose disk is full",
         DISKS,
         &[Blow::FillDisk(Who::Leader), Blow::FillDisk(Who::Owner)],
         (3_000, 6_000),

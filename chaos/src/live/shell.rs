@@ -52,7 +52,7 @@ pub fn missing() -> Option<String> {
     }
     for (program, probe) in [("ip", "-V"), ("tc", "-V"), ("nft", "-v"), ("mount", "-V")] {
         if run(program, &[probe]).is_err() {
-            return Some(format!("`{program}` is absent"));
+            return Some(format!("`{program}` is not installed"));
         }
     }
     None

@@ -71,10 +71,10 @@ impl Stage {
         seed: u64,
     ) -> Result<Self> {
         if let Some(reason) = ground.missing() {
-            bail!("this ground cannot be made here: {reason}");
+            bail!("this test environment cannot be set up here: {reason}");
         }
         if ground.hosts && ground.relays {
-            bail!("relays hide the hosts' addresses from the rules that cut hosts off");
+            bail!("relays hide the hosts' addresses from the partition rules");
         }
         let mounts = tempfile::tempdir().context("a folder for disks")?;
         let seats = nodes.saturating_add(spare);
@@ -113,7 +113,9 @@ impl Stage {
     /// # Errors
     /// When the ground has none.
     pub fn network(&self) -> Result<&Network> {
-        self.network.as_ref().context("this ground has no hosts")
+        self.network
+            .as_ref()
+            .context("this test environment has no network namespaces")
     }
 
     /// A node's disk.
@@ -121,7 +123,9 @@ impl Stage {
     /// # Errors
     /// When the ground has none.
     pub fn disk(&self, at: usize) -> Result<&SmallDisk> {
-        self.disks.get(at).context("this ground has no small disks")
+        self.disks
+            .get(at)
+            .context("this test environment has no small disks")
     }
 
     /// Makes all relays treat what passes so.
@@ -130,7 +134,7 @@ impl Stage {
     /// When the ground has none.
     pub fn disorder(&self, disorder: Disorder) -> Result<()> {
         if self.relays.is_empty() {
-            bail!("this ground has no relays");
+            bail!("this test environment has no relays");
         }
         for relay in self.relays.iter().flatten() {
             relay.set(disorder);

@@ -208,7 +208,7 @@ fn netem() -> Result<String> {
     let missing = usize::try_from(DATAGRAMS)?.saturating_sub(different.len());
     ensure!(
         overtaken > 0 && twice > 0 && missing > 0,
-        "{overtaken} overtaken, {twice} doubled, {missing} damaged"
+        "{overtaken} reordered, {twice} duplicated, {missing} damaged"
     );
     let evidence = fault.heal()?;
     ensure!(
@@ -216,7 +216,7 @@ fn netem() -> Result<String> {
         "disordered after healing"
     );
     Ok(format!(
-        "{evidence}: {overtaken} overtaken, {twice} doubled, {missing} damaged"
+        "{evidence}: {overtaken} reordered, {twice} duplicated, {missing} damaged"
     ))
 }
 
@@ -252,7 +252,7 @@ fn relay_udp(seed: u64) -> Result<String> {
             heard += 1;
         } else {
             silences += 1;
-            ensure!(silences < SILENCES_MAX, "{heard} heard of {counts:?}");
+            ensure!(silences < SILENCES_MAX, "{heard} received of {counts:?}");
         }
     }
     let counts = relay.counts();
@@ -265,7 +265,7 @@ fn relay_udp(seed: u64) -> Result<String> {
     ];
     ensure!(
         hit.iter().all(|count| *count > 0),
-        "not all happened: {counts:?}"
+        "not every fault occurred: {counts:?}"
     );
     relay.set(Disorder::default());
     mouth.send_to(b"healed", relay.address())?;
@@ -310,7 +310,7 @@ fn relay_tcp(seed: u64) -> Result<String> {
     );
     ensure!(
         counts.delayed > 0 && counts.corrupted > 0,
-        "not all happened: {counts:?}"
+        "not every fault occurred: {counts:?}"
     );
     Ok(format!(
         "{} pieces delayed, {flipped} bytes flipped",
@@ -326,10 +326,10 @@ fn disk_full() -> Result<String> {
     let ballast = disk.fill()?;
     let refused = std::fs::write(disk.folder().join("more"), vec![1; 8192]);
     let Err(error) = refused else {
-        bail!("a full disk took more");
+        bail!("a write to a full disk succeeded");
     };
     ensure!(error.kind() == std::io::ErrorKind::StorageFull, "{error}");
-    ensure!(std::fs::read(&file)? == b"before", "what was there is gone");
+    ensure!(std::fs::read(&file)? == b"before", "existing data was lost");
     disk.heal()?;
     std::fs::write(disk.folder().join("more"), vec![1; 8192]).context("after healing")?;
     Ok(format!("{ballast} bytes of ballast, then: {error}"))
@@ -397,7 +397,7 @@ fn load_and_record(seed: u64) -> Result<String> {
     let verdict = record.judge()?;
     ensure!(verdict.blocks_right > 0, "no block was read: {verdict:?}");
     Ok(format!(
-        "{} calls explained, {} acknowledged, {} blocks right",
+        "{} calls checked, {} acknowledged, {} blocks correct",
         verdict.checked.calls, verdict.acknowledged, verdict.blocks_right
     ))
 }

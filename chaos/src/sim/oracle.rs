@@ -90,7 +90,7 @@ impl Oracle {
             let latest = self.leaders.last_key_value();
             return Ok(latest.is_none_or(|(latest, _)| *latest == term));
         }
-        let what = format!("places {known} and {place} both lead term {term}");
+        let what = format!("nodes {known} and {place} both lead term {term}");
         Err(Wrong::anywhere(what))
     }
 
@@ -122,7 +122,7 @@ impl Oracle {
             && let Some(old) = entries.find(|stored| stored.version.epoch() < founded)
         {
             let what = format!(
-                "{shard:?} holds {:?} of before its slot was founded at {founded:?}",
+                "{shard:?} holds {:?}, from before its slot was founded at {founded:?}",
                 old.version
             );
             return Err(Wrong::of(slot, what));
@@ -162,7 +162,8 @@ impl Oracle {
         let known = writes.entry(applied.version.seq().0);
         let known = known.or_insert_with(|| write.clone());
         if *known != write {
-            let what = format!("two writes committed at one number: {known:?} and {write:?}");
+            let what =
+                format!("two writes committed with one sequence number: {known:?} and {write:?}");
             return Err(Wrong::of(slot, what));
         }
         Ok(())

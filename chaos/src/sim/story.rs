@@ -110,7 +110,7 @@ impl World {
         }
         let is_busy = |world: &Self| {
             let is_busy = world.clients.iter().any(|client| !client.is_idle());
-            is_busy.then(|| Wrong::anywhere("a client's question has no end".to_owned()))
+            is_busy.then(|| Wrong::anywhere("a client's request never completed".to_owned()))
         };
         self.wait(ANSWER_US, is_busy)?;
         // Whatever is still under way arrives, so that nothing unknown can happen after this.
@@ -144,7 +144,10 @@ impl World {
         let unserved = calls.find(|call| !is_served(call.outcome) && call.op != Op::Delete);
         if let Some(call) = unserved {
             let slot = slot_of(call.key);
-            let what = format!("all is calm, and yet: key {}, {call}", call.key);
+            let what = format!(
+                "not served although no fault is active: key {}, {call}",
+                call.key
+            );
             let mut wrong = Wrong::of(slot, what);
             wrong.is_missing = true;
             return Err(wrong);
@@ -197,7 +200,7 @@ impl World {
                 let entries = seat.store.entries().values();
                 let mut times = entries.filter_map(|stored| stored.expires);
                 if seat.replica.is_open() && times.any(|end| now.since_ms(end) > OVERDUE_MS) {
-                    let what = format!("place {} keeps what is over", process.place);
+                    let what = format!("node {} keeps an expired entry", process.place);
                     return Err(Wrong::of(*slot, what));
                 }
             }
@@ -208,20 +211,20 @@ impl World {
     /// What is not as the plan wants it; none when everything is.
     fn not_settled(&self) -> Option<Wrong> {
         let Some(leader) = self.leader() else {
-            return Some(Wrong::anywhere("nobody leads".to_owned()));
+            return Some(Wrong::anywhere("there is no leader".to_owned()));
         };
         for process in self.processes() {
             if process.consensus.applied_index() < self.truth_index
                 || !process.table.is_same(&self.truth, self.setup.slots)
             {
-                let what = format!("place {} lags behind leader {leader}", process.place);
+                let what = format!("node {} lags behind leader {leader}", process.place);
                 return Some(Wrong::anywhere(what));
             }
         }
         for (node, member) in self.truth.members() {
             let is_settled = matches!(member.state, MemberState::Up | MemberState::Left);
             if !is_settled {
-                let what = format!("place {:?} is {}", place_of(node), member.state);
+                let what = format!("node {:?} is {}", place_of(node), member.state);
                 return Some(Wrong::anywhere(what));
             }
         }

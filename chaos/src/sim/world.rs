@@ -397,7 +397,7 @@ impl World {
         }
         let process = self.process(place);
         if process.is_some_and(|process| process.consensus.is_contradicted()) {
-            let what = format!("place {place} was told to take back what was committed");
+            let what = format!("node {place} was told to roll back a committed log entry");
             return Err(Wrong::anywhere(what));
         }
         Ok(())
@@ -415,11 +415,11 @@ impl World {
             Note::Acknowledged { slot, seq } => self.judge_acknowledged(place, slot, seq),
             Note::Stray { slot } => Err(Wrong::of(
                 slot,
-                format!("place {place} answered a question twice, or one never asked"),
+                format!("node {place} answered a request twice, or one that was never sent"),
             )),
             Note::Unguarded { slot } => Err(Wrong::of(
                 slot,
-                format!("place {place} answered a read without asking for its tenure after it"),
+                format!("node {place} answered a read without checking its tenure afterwards"),
             )),
             Note::ParkedRead => {
                 self.coverage.note(Seen::ParkedRead);
@@ -454,7 +454,7 @@ impl World {
         }
         let serving = self.serving(slot);
         if serving.len() > 1 {
-            let what = format!("places {serving:?} all serve the slot, with tenures");
+            let what = format!("nodes {serving:?} all serve the slot, with tenures");
             return Err(Wrong::of(slot, what));
         }
         Ok(())
@@ -478,7 +478,7 @@ impl World {
                 && process.holder.is_held(host.clock.us(now))
             {
                 let what = format!(
-                    "place {place} leads term {term} while a tenure of place {} lasts",
+                    "node {place} leads term {term} while node {} still holds a tenure",
                     process.place
                 );
                 return Err(Wrong::anywhere(what));
@@ -498,7 +498,7 @@ impl World {
             let last = process.seats.get(&slot).map(|seat| seat.replica.last().0);
             if last.is_none_or(|last| last < seq) {
                 let what = format!(
-                    "place {place} acknowledged write {seq}; member {} has {last:?}",
+                    "node {place} acknowledged write {seq}; member {} has {last:?}",
                     process.place
                 );
                 return Err(Wrong::of(slot, what));

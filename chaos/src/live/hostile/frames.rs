@@ -54,12 +54,12 @@ impl Bad {
             Self::Older => "an older protocol",
             Self::Newer => "a newer protocol",
             Self::Torn => "a torn frame",
-            Self::Turned => "a frame with a bit turned",
-            Self::TurnedPrelude => "a frame with a bit of its lengths turned",
+            Self::Turned => "a frame with a flipped bit",
+            Self::TurnedPrelude => "a frame with a flipped bit in its lengths",
             Self::Endless => "a frame of four gigabytes",
-            Self::Noise => "bytes that are no frame",
+            Self::Noise => "bytes that are not a frame",
             Self::OtherNode => "a frame in another node's name",
-            Self::NoHello => "a first frame that is no hello",
+            Self::NoHello => "a first frame that is not a hello",
         }
     }
 
