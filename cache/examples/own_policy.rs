@@ -1,4 +1,4 @@
-//! A policy of one's own in one file: first in, first out, among leaves. The book's chapter on policies walks through it.
+//! An example of a custom eviction policy in one file: FIFO over leaves. `docs/policies.md` lists the steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 

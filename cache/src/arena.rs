@@ -1,11 +1,10 @@
-//! Responsible for which pages of one sparse region are used, free, or free but still resident. It must never know the
-//! region's address, nor what is written into a page.
+//! Page allocator for one sparse memory region. It tracks page numbers only, not addresses or contents.
 //!
-//! A page is *used* (lent to a block or a reservation), *resident-free* (nobody's, but the machine still holds memory for
-//! it) or *absent* (a hole). Allocation takes resident-free pages first, since the others cost memory that the budget may
-//! not have, and one range rather than several, since readers can map one without copying.
+//! A page is *used* (by a block or a reservation), *resident-free* (free, but still backed by physical memory) or *absent* (a
+//! hole). Allocation prefers resident-free pages, because absent ones need memory that the budget may not have. It also prefers
+//! one range to several, because readers can map a single range without copying.
 //!
-//! Pages may be smaller than those of the operating system. They then become resident and absent in aligned groups.
+//! Pages may be smaller than the operating system's. They then become resident or absent in aligned groups.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! Responsible for the header that travels with every block: its fixed bytes, and the checksum that ties payload, header
-//! and key together. It must never know where a block lies or who asks for it.
+//! The block header: its fixed binary layout, and the checksum that binds payload, header and key together.
 
 use thiserror::Error;
 

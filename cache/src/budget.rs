@@ -1,4 +1,4 @@
-//! Responsible for limits and how much of them is used. It must never know what uses them.
+//! A shard's resource limits and its usage of them.
 
 /// What a shard may use. Every limit is hard: used ≤ limit after every event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,25 +1,24 @@
-//! Responsible for the ladder of codecs: how a block's numbers become fewer bytes, and numbers again. It must never know
-//! where a block lies, who asks for it, or when.
+//! Block codecs: lossless compression and lossy quantization of K/V tensors. The code calls a codec level a *rung*.
 //!
 //! ```text
-//!   rung       K                              V                          bits     exact
-//!   raw        as it came                     as it came                 16       yes
-//!   exponent   top 16 exponents in 4 bits, escapes aside                 12       yes
-//!   planes     byte planes, zstd where it pays                           ~10.9    yes
-//!   int8       min..max of a channel          min..max of a token        8.4      no
-//!   fp8        e4m3, centred, of a token      e4m3 of a token            8.2      no
-//!   int4       min..max of a channel          Hadamard, min..max         4.4      no
-//!   entropy    half a deviation, rANS         half a deviation, rANS     3.2      no
-//!   archive    half a deviation, rANS         one deviation, rANS        2.7      no
+//!   codec      K                              V                          bits     exact
+//!   raw        unchanged                      unchanged                  16       yes
+//!   exponent   top 16 exponents in 4 bits, others escaped                12       yes
+//!   planes     byte planes, zstd where it helps                          ~10.9    yes
+//!   int8       min..max per channel           min..max per token         8.4      no
+//!   fp8        e4m3, centred, per token       e4m3 per token             8.2      no
+//!   int4       min..max per channel           Hadamard, min..max         4.4      no
+//!   entropy    step of σ/2, rANS              step of σ/2, rANS          3.2      no
+//!   archive    step of σ/2, rANS              step of σ, rANS            2.7      no
 //! ```
 //!
-//! A lossy payload is a [`Frame`]: a header, a table of layers, and a body a layer, so that a reader decodes layer 0 while
-//! layer 1 is still on its way. What a lossy rung cannot hold — NaN, infinities, magnitudes at the ends of the range, odd
-//! shapes — is kept exactly, tile by tile (a *tile* is one head of one layer's K or V) or for the whole block. Opaque
-//! bytes are only ever compressed without loss.
+//! A lossy payload is a [`Frame`]: a header, a layer table and one body per layer, so a reader can decode layer 0 while layer 1
+//! is still in transit. Data that a lossy codec cannot represent (NaN, infinities, extreme magnitudes, odd shapes) is stored
+//! exactly, per tile or for the whole block. A *tile* is one head of one layer's K or V. Opaque bytes are only compressed
+//! losslessly.
 //!
-//! Arithmetic is the same on every machine: kernels are written once, over plain IEEE operations in a fixed order, and
-//! compiled for several instruction sets ([`Isa`]), so that the choice changes speed and never a bit.
+//! Results are bit-identical on every machine. Each kernel is written once, with plain IEEE operations in a fixed order, and
+//! compiled for several instruction sets ([`Isa`]), which differ only in speed.
 //!
 //! # Source
 //! KIVI (arXiv 2402.02750) for K by channel and V by token; QuaRot (2404.00456) for rotation; CacheGen (2310.07240) for

@@ -1,8 +1,7 @@
-//! Responsible for everything a shard asks of its caller: answers, and pages to give back. The output half of its contract.
-//! It must never know how an effect is carried out.
+//! The outputs of the shard state machine: responses, and pages to release.
 //!
-//! Effects are carried out in order and before the next event: a `Discard` that stands before a `Reserved` frees the memory
-//! that the reservation will fill.
+//! The caller must apply effects in order and before the next event: a `Discard` that precedes a `Reserved` frees the memory that
+//! the reservation will fill.
 
 use thiserror::Error;
 

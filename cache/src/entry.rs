@@ -1,5 +1,7 @@
-//! Responsible for entries: small values in numbered boxes, ordered by key, with a version and a time that are only recorded. It
-//! must never know budgets, nor decide what is written, when its time is over, or who may read it: replicas of slots do.
+//! Entry storage: small values in numbered partitions (*boxes*), ordered by key.
+//!
+//! Versions and expiry times are only recorded here. The slots' replicas decide what is written, when it expires and who may read
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

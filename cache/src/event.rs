@@ -1,5 +1,4 @@
-//! Responsible for everything that can happen to a shard: the input half of its contract.
-//! It must never know who sends an event, nor how answers travel back.
+//! The inputs of the shard state machine.
 
 use crate::block::BlockHeader;
 use crate::budget::Budget;

@@ -1,9 +1,8 @@
-//! Responsible for which blocks are present and which block follows which: the prefix forest, and the longest-prefix match
-//! in O(log n) lookups. It must never know pages, policies or time.
+//! The prefix forest: which blocks are present, their parent links, and longest-prefix matching in O(log n) lookups.
 //!
-//! Chained keys carry their whole prefix, so a match needs no walk from a root: it needs the largest `i` such that keys
-//! `0..=i` are all present. Only leaves are evicted, so a block that is present usually proves its ancestors present too,
-//! and the forest remembers how far that proof reaches:
+//! A chained key identifies its whole prefix, so a match need not walk from a root. It needs the largest `i` such that keys
+//! `0..=i` are all present. Only leaves are evicted, so a present block usually proves that its ancestors are present too. The
+//! forest records how far back that proof reaches:
 //!
 //! ```text
 //! path 7, floor 0:   a ── b ── c ── d ── e        e is at offset 4: finding e proves a, b, c, d
@@ -12,11 +11,11 @@
 //! ```
 //!
 //! # Invariants
-//! - A member of a path at offset `o ≥ floor` has all members at `floor..=o` as direct ancestors, present.
-//! - A vertex is present, or a ghost (removed, but children name it as parent), or free. Ghosts have no parent and at least
-//!   one child; children are always present. So there are never more ghosts than blocks.
-//! - Every operation is O(1) in the size of the forest. Removing an inner block shortens proofs; it never walks a subtree,
-//!   and proofs are never wrong, at worst short, and then the match takes more steps.
+//! - For a member of a path at offset `o ≥ floor`, the members at `floor..=o` are its direct ancestors and are all present.
+//! - A vertex is present, free, or a ghost (removed, but still the parent of other blocks). A ghost has no parent and at least
+//!   one child, and children are always present, so ghosts never outnumber blocks.
+//! - Every operation is O(1) in the size of the forest. Removing an inner block shortens proofs and never walks a subtree. A
+//!   proof is never wrong; a short one only makes a match take more steps.
 #![expect(
     clippy::indexing_slicing,
     reason = "the range starts at a match's length, which is at most the number of keys"

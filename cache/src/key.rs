@@ -1,9 +1,7 @@
-//! Responsible for names: which inputs a block's key stands for, under whose domain, and which slot it falls into.
-//! It must never know what is stored under a name, nor where.
+//! Key derivation: block keys, the domains that they belong to, and their slots.
 //!
-//! Every derivation is BLAKE3 with a context string of its own, over an encoding in which each field has a fixed length
-//! or is preceded by its length. Two different inputs therefore never hash the same bytes, and one kind of key is never
-//! another kind's.
+//! Every derivation is BLAKE3 with its own context string, over an encoding in which each field has a fixed length or a length
+//! prefix. Different inputs therefore never hash the same bytes, and keys of different kinds never coincide.
 //!
 //! ```text
 //! domain secret ──generation, salt──▶ effective domain ──model inputs──▶ key space ──parent, tokens──▶ block key

@@ -1,5 +1,4 @@
-//! Responsible for what the numbers in a block's payload are: element type, kind of tensor, dimensions and their order.
-//! It must never know keys, storage, or who computed the numbers.
+//! The tensor layout of a block's payload: element type, tensor kind, dimensions and their order.
 
 use std::fmt;
 

@@ -1,8 +1,7 @@
-//! Responsible for open claims on pages: which lease holds what, and which ran out of time. It must never know what the
-//! pages hold.
+//! The lease table: which pages each lease holds, and which leases have expired.
 //!
-//! A claim names its block by number *and* by the first page it holds. Numbers are used again as soon as a block is removed,
-//! pages only when nobody holds them: so the pair tells a block that is still there from one that was removed while lent.
+//! A lease identifies its block by number *and* by first page. Numbers are reused as soon as a block is removed, but pages only
+//! once no lease holds them. The pair therefore distinguishes a present block from one that was removed while leased.
 
 use std::collections::{BTreeMap, BTreeSet};
 

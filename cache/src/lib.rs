@@ -1,8 +1,8 @@
-//! The pure cache of UltraKV: keys, index, prefix forest, policies, arenas, leases. No I/O, no clock, no threads, no
-//! randomness: the manifest is the proof, and everything here replays from its inputs.
+//! The sans-I/O cache core of UltraKV: keys, index, prefix forest, eviction policies, arenas and leases. It uses no I/O, clock,
+//! threads or unseeded randomness, as its dependencies show, so every run can be replayed from its inputs.
 //!
-//! A [`Shard`] is one device's part of the cache: a state machine that an actor drives. It never touches a payload. It says
-//! which *pages* a payload goes to and who may read them; the actor owns the memory behind the pages.
+//! A [`Shard`] is one device's part of the cache: a state machine that an actor drives. It never touches a payload. It decides
+//! which *pages* hold a payload and who may read them; the actor owns the memory behind the pages.
 //!
 //! ```text
 //!                     Event, Now                                      Effects, in order
@@ -10,48 +10,48 @@
 //!                                            │
 //!        ┌─────────────┬─────────────┬───────┴─────┬──────────────┬───────────────┐
 //!     forest        policy        record         region        lease          entry
-//!   which blocks   who goes     header, pages   arenas:      who holds      small values
-//!   are here, and   first       expiry, pin     pages used,  which pages    with versions
-//!   what follows                of each block   resident     until when
-//!   what
-//!        └──────── one number a block: BlockId ────┘
+//!   present        eviction     header, pages   arenas:      leased pages   small values
+//!   blocks and     order        expiry, pin     pages used,  and their      with versions
+//!   their parents               of each block   resident     expiry
+//!        └──────── one number per block: BlockId ──┘
 //! ```
 //!
 //! # Map
-//! | Module | Knows | Must never know |
-//! |---|---|---|
-//! | [`key`] | how names are derived, under whose domain, and slots | what is stored |
-//! | [`layout`], [`block`] | what a payload's numbers are; headers and checksums | where it lies |
-//! | [`codec`] | how a payload becomes fewer bytes, and which error that costs attention | where it lies, who asks |
-//! | [`event`], [`effect`], [`budget`], [`time`] | the contract of a shard | how it is kept |
-//! | [`forest`] | presence, parents, longest prefix | pages, policies, time |
-//! | [`policy`] | order of eviction; one file a policy | keys, pages, budgets |
-//! | [`prefetch`] | which blocks are fetched before they are asked for | how a block travels, where it lies |
-//! | [`arena`] | used, resident and absent pages of one region | addresses, bytes |
-//! | [`entry`] | small values in numbered boxes, as replicas of slots write them | conditions, expiry, owners |
-//! | `record`, `region`, `lease`, `reservation` | one table each | one another |
-//! | [`near`] | how memory is asked for what will be read soon | what lies there |
-//! | [`shard`] | how an event changes all of them | time and memory, except as numbers |
+//! | Module | Contents |
+//! |---|---|
+//! | [`key`] | key derivation, domains and slots |
+//! | [`layout`], [`block`] | tensor layouts, block headers and checksums |
+//! | [`codec`] | compression and quantization, and the attention error that they cause |
+//! | [`event`], [`effect`], [`budget`], [`time`] | a shard's interface |
+//! | [`forest`] | present blocks, parent links, longest-prefix matching |
+//! | [`policy`] | eviction policies, one file each |
+//! | [`prefetch`] | the choice of blocks to fetch before they are requested |
+//! | [`arena`] | used, resident and absent pages of one region |
+//! | [`entry`] | storage for the small values that slot replicas write |
+//! | `record`, `region`, `lease`, `reservation` | one independent table each |
+//! | [`near`] | CPU cache prefetch hints |
+//! | [`shard`] | the state machine that applies an event to all of the above |
 //!
 //! # Invariants
-//! 1. **used ≤ budget** in bytes, tokens, blocks, entry bytes and pinned bytes after every event, and used plus
-//!    resident-free pages ≤ the budget of bytes. Asserted, in release builds too.
-//! 2. **A page is lent to one block or one reservation at a time**, until its last lease and its writer are done, whatever
-//!    happened to the block meanwhile: eviction, removal, purge, expiry.
-//! 3. **A block that is found was committed under that key**, in a domain that is not purged, and its time is not over.
-//!    Entries are what their writer last said; only cached ones may go by themselves, when room is needed.
-//! 4. **Every ticket is answered exactly once**, whatever the event.
-//! 5. **Evicted blocks are leaves** without lease, hard pin or reservation, soft pins last.
-//! 6. **Nothing grows without a limit**: blocks, leases, reservations and arenas have named ones, entries a quota, ghosts of
-//!    removed blocks never outnumber blocks. Tables keep the memory of their largest size.
+//! 1. **used ≤ budget** in bytes, tokens, blocks, entry bytes and pinned bytes after every event, and used plus resident-free
+//!    pages ≤ the byte budget. This is asserted in release builds too.
+//! 2. **A page belongs to one block or one reservation at a time**, until its last lease ends and its writer is done, even if the
+//!    block is evicted, removed, purged or expires in the meantime.
+//! 3. **A block that is found was committed under that key**, in a domain that is not purged, and has not expired. An entry holds
+//!    the value last written; only cached entries can be evicted.
+//! 4. **Every ticket gets exactly one response**, whatever the event.
+//! 5. **Evicted blocks are leaves** without a lease, hard pin or reservation. Soft-pinned blocks go last.
+//! 6. **Everything is bounded**: blocks, leases, reservations and arenas have named limits, entries have a quota, and ghosts of
+//!    removed blocks never outnumber blocks. Tables keep the memory of their peak size.
 //!
 //! # Costs
-//! A block costs about 121 bytes under LRU in index, forest, policy and block table together, at any number of blocks, and up to
-//! 336 under Adaptive, which remembers five that are gone for each (`tests/memory.rs` counts it). A match costs O(log n) lookups of its n keys, mostly two or three; storing, touching,
-//! leasing and evicting cost O(1) for LRU and O(log of different merits) for LFU. `tests/benches/forest` measures the forest
-//! beside its best known peer.
+//! A block's metadata (index, forest, policy and block table) takes about 121 bytes under LRU, at any number of blocks, and up to
+//! 336 under Adaptive, which keeps five ghosts per block; `tests/memory.rs` measures this. Matching n keys takes O(log n)
+//! lookups, usually two or three. Storing, touching, leasing and evicting are O(1) for LRU and O(log of distinct priorities) for
+//! LFU. `tests/benches/forest` compares the forest with the best-known alternative.
 //!
 //! # Example
+//!
 //! ```
 //! use ultrakv_cache::*;
 //!

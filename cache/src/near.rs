@@ -1,4 +1,4 @@
-//! Responsible for asking the memory for what will be read soon, without waiting for it. It must never know what lies there.
+//! CPU prefetch hints: starts loading memory that will be read soon, without waiting for it.
 #![expect(
     unsafe_code,
     reason = "the processor's own instruction is reached through a raw pointer only"

@@ -1,27 +1,28 @@
-//! Responsible for the order in which blocks give way: what a policy is told, what it is asked, and which policies there
-//! are. It must never know pages, budgets or clocks; time is a number handed in, and chance comes from a seed.
+//! Eviction policies: the trait that they implement, and the built-in ones. Policies are deterministic: time is an argument and
+//! randomness comes from a seed.
 //!
 //! # Lazy touches
-//! Using a block uses its whole prefix, since a model reads all of it. Touching every ancestor on every request would cost
-//! as much as the prefix is long. Only leaves are ever victims, so an ancestor's history matters no sooner than when its
-//! last child goes; therefore a request touches its deepest block only, and **a block that goes leaves its history to its
-//! parent**, its *heir*: the later of the two last uses (LRU), the sum of the uses (LFUDA). By induction over the removals,
-//! a block that becomes a leaf has then exactly the history it would have if every touch had walked to the root. The tests
-//! hold both policies against a model that does walk.
+//! Using a block uses its whole prefix, because the model reads all of it. Touching every ancestor on every request would take
+//! time linear in the prefix. Only leaves are evicted, so an ancestor's history does not matter until its last child is gone. A
+//! request therefore touches only its deepest block, and **a removed block passes its history to its parent**, its *heir*: the
+//! later of the two last uses (LRU), or the sum of the uses (LFUDA). By induction over the removals, a block that becomes a leaf
+//! has exactly the history it would have if every touch had walked to the root. The tests compare both policies with a model that
+//! does walk.
 //!
-//! Policies whose lists have sizes that mean something (ARC, LIRS, MQ, S3-FIFO), and Adaptive, which learns from every use,
-//! do walk: some nanoseconds a block, next to lending each of these blocks to the request.
+//! Policies that depend on the sizes of their lists (ARC, LIRS, MQ, S3-FIFO), and Adaptive, which learns from every use, do walk.
+//! That costs a few nanoseconds per block, which is little next to leasing each of these blocks to the request.
 //!
-//! Inner blocks may stand in a policy's lists. A search for a victim takes out those it meets; each was put in by one
-//! admission, touch or inheritance, so the search is amortised O(1) in them.
+//! A policy's lists may contain inner blocks. A search for a victim removes those that it meets. Each was inserted by one
+//! admission, touch or inheritance, so the search is amortized O(1).
 //!
-//! # Chains in pieces
-//! A node may hold some runs of a chain and not others. The head of a run is then linked to its nearest ancestor here, if
-//! its writer knows one, and is a root otherwise. Its true depth comes with its [`Facts`]. Nothing else of a policy depends on seeing a whole chain.
+//! # Partial chains
+//! A node may hold only some runs of a chain. The first block of a run is then linked to its nearest local ancestor if the writer
+//! knows one, and is a root otherwise. Its true depth is in its [`Facts`]. Nothing else in a policy depends on seeing a whole
+//! chain.
 //!
-//! # Adding one
-//! Implement [`Policy`], describe it by a [`Recipe`], and hand `PolicyKind::of(&RECIPE)` to the shard; the book's chapter
-//! on policies walks through `examples/own_policy.rs`.
+//! # Adding a policy
+//! Implement [`Policy`], describe it in a [`Recipe`], and pass `PolicyKind::of(&RECIPE)` to the shard. See
+//! `examples/own_policy.rs` and `docs/policies.md`.
 
 use std::fmt;
 

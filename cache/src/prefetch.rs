@@ -1,25 +1,25 @@
-//! Responsible for which blocks are fetched before a request asks for them, and how much of that is risked. It must never
-//! know how a block travels, what time it is, or chance that does not come from a seed.
+//! The prefetcher: decides which blocks to fetch before a request needs them, and how many bytes to risk on that.
 //!
-//! A [`Prefetcher`] is a state machine that an actor drives, as a [`Shard`](crate::Shard) is: events in, effects out.
+//! Like a [`Shard`](crate::Shard), a [`Prefetcher`] is a deterministic state machine that an actor drives: events in, effects
+//! out.
 //!
 //! # The three sources
-//! 1. **Arrival**: a request's whole chain is known as soon as it has come, often long before it is served. Its blocks that are
-//!    elsewhere are fetched from the root on, up to the first that is nowhere, if loading them takes less time than computing
-//!    them (`estimate` has the formula). A link over which nothing came for a while is tried by a few blocks all the same.
-//! 2. **Read-ahead**: where a chain is read piece by piece, what mostly followed the last piece is fetched, as far as it is
-//!    likely. The reach grows with every block that is used and halves with every one that is not.
-//! 3. **Session**: a conversation is fetched before its next turn, when that is more likely than not to come while the blocks
-//!    would be held (`hazard`), or when a client says so.
+//! 1. **Arrival**: a request's whole chain is known when it arrives, often long before it is served. Its remote blocks are
+//!    fetched from the root up to the first block that no node has, if loading is faster than computing (`estimate` has the
+//!    formula). A link that has been idle for a while is probed with a few blocks regardless.
+//! 2. **Read-ahead**: when a chain is read piece by piece, the usual successors of the last piece are fetched as far as they are
+//!    likely. The window grows with every block that is used and halves with every one that is not.
+//! 3. **Session**: a conversation is fetched before its next turn if that turn is more likely than not to come while the blocks
+//!    would be held (`hazard`), or if a client announces it.
 //!
 //! # Limits
-//! Bytes on their way are bounded for all sources together, for read-ahead and sessions more narrowly; the surer source goes
-//! first. What a source has on its way or lying here unused is bounded by its allowance, which the `throttle` makes from its
+//! Bytes in flight are limited for all sources together, and more tightly for read-ahead and sessions; the more certain source
+//! goes first. A source's in-flight and unused bytes are limited by its allowance, which the `throttle` derives from its
 //! accuracy. Every table and queue has a named limit.
 //!
 //! # Source
-//! CachedAttention (Gao et al., USENIX ATC 2024) fetches the cached text of requests that wait in the queue. Read-ahead that
-//! adapts its reach: Gill, Bathen, "AMP: adaptive multi-stream prefetching in a shared cache", FAST 2007. The rest is ours.
+//! CachedAttention (Gao et al., USENIX ATC 2024) fetches the cached text of queued requests. Adaptive read-ahead: Gill, Bathen,
+//! "AMP: adaptive multi-stream prefetching in a shared cache", FAST 2007. The rest is our own.
 
 use std::collections::{BTreeMap, BTreeSet};
 

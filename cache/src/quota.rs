@@ -1,5 +1,4 @@
-//! Responsible for what each domain may use of a shard, and for the order in which its own blocks give way when it has used that up. It
-//! must never know services, nor the limits of the whole.
+//! Per-domain quotas in a shard, and the order in which a domain's own blocks are evicted when it reaches its quota.
 
 use std::collections::BTreeMap;
 

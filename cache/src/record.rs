@@ -1,5 +1,5 @@
-//! Responsible for the bytes that describe one stored block: the block table. It must never know the forest's links nor
-//! the policy's order, which are in tables of their own under the same number.
+//! The block table: one compact record per stored block. The forest and the policy keep their own tables under the same block
+//! number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

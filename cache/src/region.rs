@@ -1,5 +1,4 @@
-//! Responsible for the arenas of one shard: which slot belongs to which domain, and how much memory all of them hold. It
-//! must never know which block lies where.
+//! The arenas of one shard: the domain that each belongs to, and their total memory use.
 #![expect(
     clippy::indexing_slicing,
     reason = "slots come from open(), and a slot stays until close()"

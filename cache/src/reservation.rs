@@ -1,5 +1,4 @@
-//! Responsible for pages that writers are filling: what was reserved, and which reservations ran out of time. It must never
-//! know what is written.
+//! The reservation table: pages that writers are filling, and which reservations have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 

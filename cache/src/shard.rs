@@ -1,15 +1,15 @@
-//! Responsible for the one state machine that a device's actor drives: events in, effects out.
-//! It must never know time except as an argument, nor memory except as page numbers.
+//! The shard state machine, driven by a device's actor: events in, effects out. Time is an argument, and memory is only page
+//! numbers.
 //!
-//! What happens to a block, and which table knows of it:
+//! The lifecycle of a block:
 //!
 //! ```text
 //! Reserve ──▶ pages taken, invisible ──Commit──▶ visible: forest, policy, block table
-//!    │               │ Abort, or term over          │ evicted, removed, expired, purged
+//!    │               │ Abort, or timeout            │ evicted, removed, expired, purged
 //!    │               ▼                              ▼
 //!    └─ NoRoom      free  ◀──────────── no lease ── gone from every table
 //!                    ▲                              │ leases open
-//!                    └───── last Release ───── remains: pages only, nobody finds them
+//!                    └───── last Release ───── remains: pages only, invisible to lookups
 //! ```
 
 use std::collections::BTreeMap;

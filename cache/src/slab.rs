@@ -1,5 +1,4 @@
-//! Responsible for records by number: a vector that grows in chunks, so that growth never copies and never holds twice
-//! what is stored. It must never know what a record means.
+//! A slab of numbered records. It grows in chunks, so growth never copies records or doubles memory use.
 #![expect(
     clippy::indexing_slicing,
     clippy::as_conversions,

@@ -1,5 +1,4 @@
-//! Responsible for the one shape in which time enters this crate: a number handed in by the caller.
-//! It must never know where that number comes from; reading a clock here would end the crate's determinism.
+//! Time as a value that the caller passes in. This crate must not read a clock, or it would not be deterministic.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! Follows chains as they are written, to link each block to its nearest ancestor in the same place (a shard or a node).
+//! Tracks chains as they are written, to link each block to its nearest ancestor on the same shard or node.
 //!
-//! Every place evicts by itself, leaves first. A block whose parent is elsewhere would be a root there, and the head of a
-//! long chain, which is older than its tail, would go first. Linked to its nearest ancestor, it goes before that ancestor.
+//! Each shard or node evicts independently, leaves first. A block whose parent is elsewhere would be a local root, so the head of
+//! a long chain, being older than its tail, would be evicted first. Once linked, a block is evicted before its ancestor.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! Measures what a block costs in index, forest, policy and block table, counted by the allocator.
+//! Measures the metadata per block (index, forest, policy and block table) with a counting allocator.
 //!
-//! The whole shard is counted, with everything it allocates for itself: no table can be forgotten. The promise is at most
-//! 128 bytes a block, also right after the index has doubled, which is where a block costs most. Policies that remember blocks
-//! which are gone keep it only until something goes; what they take in a shard that was turned over has limits of its own.
+//! All of the shard's allocations are counted, so no table can be missed. The limit is 128 bytes per block, even just after the
+//! index has doubled, when the cost is highest. Policies with ghosts meet this limit only until the first eviction, and have
+//! their own limits for a shard whose contents have turned over.
 #![expect(
     unsafe_code,
     reason = "a global allocator that counts is an unsafe trait by nature"

@@ -1,4 +1,4 @@
-//! A policy that another crate brings runs in a shard like those of the house: the example of the book, driven by a shard.
+//! Tests that a policy from another crate, the one in `examples/own_policy.rs`, runs in a shard like a built-in one.
 
 #![expect(
     clippy::expect_used,

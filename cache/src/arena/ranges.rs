@@ -1,4 +1,4 @@
-//! Responsible for a set of pages kept as ranges, found by place and by length. It must never know what the set means.
+//! A set of pages stored as ranges, indexed by position and by length.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Tests of the arena against a model that keeps one state a page.
+//! Tests of the arena against a model that keeps one state per page.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Tests of the block header: golden bytes, total decoding, and what the checksum tells apart.
+//! Tests of the block header: golden bytes, decoding of arbitrary input, and the changes that the checksum detects.
 
 use proptest::prelude::*;
 

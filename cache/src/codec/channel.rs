@@ -1,12 +1,11 @@
-//! Responsible for codes between the least and the greatest number of a channel, over the tokens of a segment. It must never
-//! know which rung asks.
+//! Per-channel min-max quantization over the tokens of a segment.
 //!
 //! # Shape
-//! Unit, then a segment at a time: the channels' ranges, `code[tokens][dims]`. Eight bits: a byte each. Four bits: byte `j` of a
-//! row holds dimension `j` in its low and `j + dims / 2` in its high half.
+//! The tile's scale unit, then for each segment the channels' ranges and `code[tokens][dims]`. An 8-bit code takes one byte. With
+//! 4-bit codes, byte `j` of a row holds dimension `j` in its low nibble and `j + dims / 2` in its high nibble.
 //!
 //! # Source
-//! KIVI (arXiv 2402.02750), section 3: outliers of keys stay in their channels, so each channel has its own range.
+//! KIVI (arXiv 2402.02750), section 3: key outliers stay in fixed channels, so each channel has its own range.
 
 use super::cursor::Cursor;
 use super::decode::DecodeError;

@@ -1,9 +1,9 @@
-//! Responsible for the promise of quality: a service states which error of the attention output it accepts, and each block gets
-//! the smallest rung that keeps it, on evidence. It must never know who asks or where the block goes.
+//! Quality contracts: a service states the attention output error that it accepts, and each block gets the smallest codec that is
+//! measured to meet it.
 //!
-//! A rung is tried on the block itself: encoded, decoded, and asked with seeded probes. It is taken when the largest error that *any*
-//! query of the probes' length can see is accepted, or else when the error that the probes do see, and a margin, is. Both
-//! are kept as evidence.
+//! Each candidate codec is tested on the block itself, which is encoded, decoded and queried with seeded probes. The codec passes
+//! if the worst-case error for *any* query of the probes' norm is acceptable, or else if the error that the probes measure, plus
+//! a margin, is. Both errors are recorded as evidence.
 //!
 //! # Source
 //! `‖o' − o‖ ≤ (e^2d − 1) max‖v‖ + max‖dv‖` for logits that change by at most `d`: from the softmax's definition.

@@ -1,5 +1,4 @@
-//! Responsible for reading bytes from the front of a slice without ever reading past its end. It must never know what they
-//! mean.
+//! A bounds-checked cursor that reads from the front of a byte slice.
 
 use super::decode::DecodeError;
 

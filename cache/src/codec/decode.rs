@@ -1,5 +1,4 @@
-//! Responsible for turning an encoded payload back into numbers, layer by layer, in a buffer of the caller's. It must never know
-//! where the payload comes from: any bytes are answered, never trusted.
+//! Decodes a payload, layer by layer, into the caller's buffer. The input is untrusted: arbitrary bytes must not cause a panic.
 
 use thiserror::Error;
 

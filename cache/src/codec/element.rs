@@ -1,8 +1,7 @@
-//! Responsible for the three element types: bytes to `f32` and back, and integer keys that order like the numbers. It must
-//! never know tensors or codecs.
+//! The three element types: conversion to and from `f32`, and integer keys that sort like the values.
 //!
-//! Everything is branch-free, so that loops over it become vector code. Conversions to `f32` are exact; back they round to
-//! nearest, and never leave the finite range of the type.
+//! All code is branch-free, so loops over it vectorize. Conversions to `f32` are exact. Conversions back round to nearest and
+//! stay within the type's finite range.
 
 use super::isa::{LANES, Simd};
 

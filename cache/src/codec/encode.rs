@@ -1,4 +1,4 @@
-//! Responsible for making a block's payload of one rung. It must never know which rung is wanted, or why.
+//! Encodes a block's payload with a given codec.
 
 use thiserror::Error;
 

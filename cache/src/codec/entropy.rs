@@ -1,16 +1,17 @@
-//! Responsible for rungs L4 and L5: steps of a fraction of the standard deviation, of a channel for keys and of a token for
-//! values, entropy-coded over a whole tensor. It must never know frames or other rungs.
+//! The `entropy` and `archive` codecs (L4 and L5): uniform quantization, entropy-coded over a whole tensor. The step is a
+//! fraction of the standard deviation, per channel for keys and per token for values.
 //!
-//! At every rate this has the least error: a step's width says what a number may lose, and the coder gives frequent steps
-//! fewer bits. It is for tiers that are read seldom, since symbols depend on one another.
+//! This has the lowest error at any bit rate: the step width bounds each value's error, and frequent symbols get fewer bits. It
+//! suits rarely read tiers, because each symbol's decoding depends on the ones before it.
 //!
 //! # Shape
-//! A tile a head: the exact tokens' numbers; a tag; planes when kept, else `unit`, then for keys, a segment at a time, `step
-//! u8[dims], mean i16[dims]` (`i8` under the tag [`NARROW`]), for values `step u8[tokens]`. Then, when any tile is coded,
-//! the table of frequencies and the stream of all coded tiles' symbols.
+//! One tile per head: the values of the exact tokens, then a tag. An exactly stored tile continues with byte planes. A coded tile
+//! continues with `unit`, then for keys, per segment, `step u8[dims], mean i16[dims]` (`i8` under the tag [`NARROW`]), and for
+//! values `step u8[tokens]`. If any tile is coded, the frequency table and one symbol stream for all coded tiles follow.
 //!
 //! # Source
-//! CacheGen (arXiv 2310.07240), section 5: steps by standard deviation and arithmetic coding; means and steps in 8 bits are ours.
+//! CacheGen (arXiv 2310.07240), section 5: steps by standard deviation, and arithmetic coding. The 8-bit means and steps are our
+//! addition.
 
 use super::cursor::Cursor;
 use super::decode::DecodeError;

@@ -1,16 +1,15 @@
-//! Responsible for rung L1a: the sixteen most frequent exponents of a tensor in four bits each, other exponents aside. It must
-//! never know frames or other rungs.
+//! The lossless `exponent` codec (L1a): a tensor's 16 most frequent exponents take four bits each, and the others are escaped.
 //!
-//! Fixed widths cost a little room and buy speed: a decoder looks 32 exponents up at once and meets no branch but for the
-//! escapes, which are written over the result.
+//! Fixed-width codes trade a little space for speed: the decoder looks up 32 exponents at once and branches only for the escapes,
+//! which it writes over the result.
 //!
 //! # Shape
-//! `table u8[16]` ascending, `escapes LE32`; for every 64 numbers, the last ones filled up with the table's first exponent: 32
-//! bytes of codes (number `i` in the low half of byte `i`, number `i + 32` in its high half), then 64 bytes of each lower byte of the turned
-//! numbers; then for every escape `position LE32, exponent u8`.
+//! `table u8[16]` in ascending order, then `escapes LE32`. For every 64 values (the last group padded with the table's first
+//! exponent): 32 bytes of codes (value `i` in the low nibble of byte `i`, value `i + 32` in its high nibble), then 64 bytes for
+//! each lower byte of the bit-rotated values. Finally, for every escape, `position LE32, exponent u8`.
 //!
 //! # Source
-//! SplitZip (arXiv 2605.01708): top-16 exponents in four bits, escapes aside.
+//! SplitZip (arXiv 2605.01708): the top 16 exponents in four bits, with escapes stored separately.
 
 use super::cursor::Cursor;
 use super::decode::DecodeError;

@@ -1,8 +1,7 @@
-//! Responsible for rung L2': eight-bit floating point (e4m3), one scale a token, keys centred by channel. It must never know
-//! frames or other rungs.
+//! The `fp8` codec (L2'): 8-bit floating point (e4m3) with one scale per token. Keys are centred per channel.
 //!
 //! # Shape
-//! Unit; for keys `mean f16[dims]` in units; `scale f16[tokens]` in units; `code[tokens][dims]`.
+//! The tile's scale unit; for keys, `mean f16[dims]` in that unit; `scale f16[tokens]` in that unit; `code[tokens][dims]`.
 //!
 //! # Source
 //! Micikevicius et al., FP8 Formats for Deep Learning (arXiv 2209.05433): e4m3 has no infinities and reaches 448.

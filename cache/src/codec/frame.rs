@@ -1,11 +1,11 @@
-//! Responsible for the head of an encoded payload: what it decodes to, and where each layer's body lies. It must never know
-//! how a body is encoded.
+//! The frame of an encoded payload: a header that describes the decoded block, and a table that locates each layer's body.
 //!
 //! ```text
 //!   header 40 bytes │ layer row 20 bytes × layers │ body of layer 0 │ body of layer 1 │ …
 //! ```
-//! A raw payload has no frame. Bodies follow one another without gaps, so a reader that has the head and the first bodies
-//! decodes the first layers.
+//!
+//! A raw payload has no frame. Bodies are contiguous, so a reader that has the header, the table and the first bodies can decode
+//! the first layers.
 
 use std::ops::Range;
 

@@ -1,5 +1,4 @@
-//! Responsible for the Hadamard transform of sixteen tokens side by side, a lane a token: additions of whole vectors only. It
-//! must never know where the numbers come from.
+//! Fast Walsh-Hadamard transform of 16 tokens at once. Each token has one SIMD lane, so only whole vectors are added.
 //!
 //! # Source
 //! Fino and Algazi, Unified matrix treatment of the fast Walsh-Hadamard transform (IEEE Trans. Computers, 1976).

@@ -1,5 +1,4 @@
-//! Responsible for binary16 as integers: exact to `f32`, and from `f32` to the nearest, the next below or the next above. It
-//! must never know what is scaled.
+//! IEEE binary16 conversions in integer arithmetic: exact to `f32`, and from `f32` with rounding to nearest, down or up.
 
 /// Magnitude bits of the largest finite binary16 as an `f32`: 65504.
 const LARGEST: u32 = 0x477f_e000;

@@ -1,8 +1,7 @@
-//! Responsible for compiling a kernel for several instruction sets and running it with the widest that this machine has. It
-//! must never know what is computed.
+//! Run-time SIMD dispatch: compiles a kernel for several instruction sets and runs the widest that the CPU supports.
 //!
-//! A kernel is written once. Each instruction set performs the same integer and IEEE operations in the same order, so the
-//! choice changes speed and never a bit; tests run every kernel with all that the machine has and compare.
+//! A kernel is written once. Every instruction set performs the same integer and IEEE operations in the same order, so results
+//! are bit-identical. Tests run every kernel with all available instruction sets and compare.
 #![expect(
     unsafe_code,
     reason = "vector instructions may run only where they were detected; that is established here, once"

@@ -1,12 +1,11 @@
-//! Responsible for rung L1b: one plane a byte of the element, each compressed by zstd where it pays. It must never know frames
-//! or other rungs.
+//! The lossless `planes` codec (L1b): one plane per byte of the element, each compressed with zstd if that makes it smaller.
 //!
-//! Numbers are turned left by one bit first, so that the last plane of bf16 and f32 holds whole exponents, which repeat,
-//! and the sign goes with the mantissa, which does not.
+//! Values are first rotated left by one bit. The last plane of bf16 and f32 then holds whole exponents, which compress well, and
+//! the sign joins the mantissa, which does not.
 //!
 //! # Shape
-//! A plane at a time, lowest byte first: `length LE32`, then that many bytes: the plane itself when the length is the number of
-//! its bytes, else a zstd frame.
+//! For each plane, lowest byte first: `length LE32`, then that many bytes. They are the plane itself if the length equals the
+//! plane's size, and a zstd frame otherwise.
 //!
 //! # Source
 //! Hershcovitch et al., ZipNN (arXiv 2411.05239): exponents of bf16 take 2.6 bits, mantissas do not compress.

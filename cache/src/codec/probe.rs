@@ -1,9 +1,8 @@
-//! Responsible for attention that is asked with made-up queries: what a head answers with its numbers, and how far the answer
-//! moves with others. It must never know codecs or contracts.
+//! Attention probes: synthetic queries that measure how far a head's output moves when its keys and values are altered.
 //!
-//! A probe aims at one of the block's tokens: that token's key, each channel less its mean and by its deviation, and twice as
-//! much noise. Its length is such that its logits over the block have a given deviation, since how sharp attention is, not
-//! how long its vectors are, says what an error of a key costs.
+//! A probe targets one of the block's tokens: it is that token's key, standardized per channel, plus twice as much noise. It is
+//! scaled so that its logits over the block have a given standard deviation, because the cost of a key error depends on how sharp
+//! attention is, not on the vectors' norms.
 
 use super::shape::Tensor;
 

@@ -1,8 +1,8 @@
-//! Responsible for ranges: the least number of a channel or token and the step above it, sixteen ranges side by side, and codes
-//! that count those steps. It must never know what shares a range, or which rung asks.
+//! Quantization ranges (the zero point and scale of a channel or token), computed 16 at a time, and the integer codes within
+//! them.
 //!
 //! # Shape
-//! Of `n` ranges: `zero f16[n], scale f16[n]`, both in units of the tile.
+//! For `n` ranges: `zero f16[n], scale f16[n]`, both in the tile's scale unit.
 
 use super::decode::DecodeError;
 use super::element::Element;

@@ -1,12 +1,11 @@
-//! Responsible for coding symbols of one tensor by their frequencies: a static range coder of asymmetric numeral systems, eight
-//! states side by side. It must never know what the symbols mean.
+//! A static rANS entropy coder for the symbols of one tensor, with eight interleaved states.
 //!
-//! States are 32-bit and move 16-bit words; frequencies sum up to 4096. Symbol `i` belongs to state `i mod 8`, so that eight
-//! chains of dependent operations overlap.
+//! States have 32 bits and renormalize in 16-bit words; frequencies sum to 4096. Symbol `i` belongs to state `i mod 8`, so that
+//! eight dependency chains overlap.
 //!
 //! # Shape
-//! Table: `first u8, count u8`, then a frequency each: one byte below 128, else two, high part first with its top bit set. Stream:
-//! `words LE32, state LE32 × 8, word LE16 × words`.
+//! Table: `first u8, count u8`, then one frequency per symbol: one byte if below 128, else two, high byte first with its top bit
+//! set. Stream: `words LE32, state LE32 × 8, word LE16 × words`.
 //!
 //! # Source
 //! Duda, Asymmetric numeral systems (arXiv 1311.2540); Giesen, Interleaved entropy coders (arXiv 1402.3392).

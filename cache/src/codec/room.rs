@@ -1,5 +1,5 @@
-//! Responsible for a payload as it grows: what is left in the buffer from the payload before is written over, never cleared first,
-//! which would cost as much as writing it. It must never know what is written.
+//! The encoders' growing output buffer. It overwrites the previous payload without clearing it first, which would cost as much as
+//! the write itself.
 
 /// A buffer that fills from the front.
 pub(super) struct Room<'a> {

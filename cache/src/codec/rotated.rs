@@ -1,14 +1,14 @@
-//! Responsible for codes of tokens that were rotated by a Hadamard matrix, which spreads what one dimension holds over all,
-//! so that one range a token serves every dimension. It must never know which rung asks.
+//! Per-token quantization after a Hadamard rotation. The rotation spreads each dimension over all others, so one range per token
+//! fits every dimension.
 //!
-//! Works on sixteen tokens side by side, a lane a token: the transform is then additions of whole vectors only. Decoding adds
-//! integers, which is exact: a code has at most eight bits and a transform at most 128 terms, so sums fit 16 bits, and the
-//! zero of a range reaches only the first dimension of a transform.
+//! It processes 16 tokens at once, one per SIMD lane, so the transform only adds whole vectors. Decoding adds integers and is
+//! exact: a code has at most 8 bits and a transform at most 128 terms, so sums fit in 16 bits. A range's zero point affects only
+//! the first dimension of a transform.
 //!
 //! # Shape
-//! Unit; when centred, `mean i8[dims]` in 127ths of the unit; then for every sixteen tokens (fewer at the end): for every group
-//! of dimensions `zero f16[tokens], scale f16[tokens]` in units; codes, four bits: `[dims / 2][tokens]`, even dimension in the
-//! low half; eight bits: `[dims][tokens]`.
+//! The tile's scale unit; if centred, `mean i8[dims]` in 127ths of the unit. Then for every 16 tokens (fewer at the end): for
+//! every group of dimensions `zero f16[tokens], scale f16[tokens]` in that unit, then the codes. 4-bit codes are
+//! `[dims / 2][tokens]`, with the even dimension in the low nibble; 8-bit codes are `[dims][tokens]`.
 //!
 //! # Source
 //! QuaRot (arXiv 2404.00456), section 4: a Hadamard rotation removes outliers before 4-bit codes.

@@ -1,5 +1,4 @@
-//! Responsible for the buffers that encoders and decoders keep from block to block, so that a block costs no allocation. It
-//! must never know what the numbers mean. Each grows to the largest tensor that was seen.
+//! Scratch buffers that encoders and decoders reuse, to avoid allocating per block. Each grows to the largest tensor seen.
 
 use super::isa::LANES;
 

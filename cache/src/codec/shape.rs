@@ -1,5 +1,4 @@
-//! Responsible for how a block's numbers are cut: into layers, tensors (K, V or latent), tiles (one head) and segments (tokens
-//! that share scales). It must never know how any of them is encoded.
+//! The division of a block into layers, tensors (K, V or latent), tiles (one head) and segments (tokens that share scales).
 
 use crate::layout::{BlockKind, BlockLayout};
 

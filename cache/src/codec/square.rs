@@ -1,5 +1,4 @@
-//! Responsible for turning sixteen dimensions of sixteen tokens on their side: a lane a dimension becomes a lane a token. It must
-//! never know what is done with them then.
+//! A 16 × 16 transpose, from one SIMD lane per dimension to one per token.
 
 use super::element::Element;
 use super::hadamard::Row;

@@ -1,6 +1,7 @@
-//! Responsible for rungs L2 and L3: steps between the least and the greatest number, eight or four bits each. Keys by channel;
-//! keys of small blocks, whose channels are too short for ranges of their own, centred, rotated and by token; values by token,
-//! rotated too where they have four bits. It must never know frames or other rungs.
+//! The `int8` and `int4` codecs (L2 and L3): min-max quantization to eight or four bits.
+//!
+//! Keys are quantized per channel. In small blocks, whose channels are too short for ranges of their own, keys are instead
+//! centred, rotated and quantized per token. Values are quantized per token, and at four bits also rotated.
 
 use super::cursor::Cursor;
 use super::decode::DecodeError;

@@ -1,5 +1,5 @@
-//! Tests of the ladder as a whole: exact rungs give back every bit, lossy ones keep the bound that they state, every
-//! instruction set writes the same bytes, and damaged bytes are an error, never a panic.
+//! Tests of all codecs: lossless ones round-trip every bit, lossy ones stay within their stated bound, every instruction set
+//! writes the same bytes, and corrupt input causes an error, never a panic.
 
 use proptest::prelude::*;
 

@@ -1,8 +1,7 @@
-//! Responsible for a tensor as a row of tiles: the exact first tokens, the tag that says whether a tile is coded or kept as it
-//! came, and running a rung's kernel on each. It must never know what a rung does.
+//! Encodes a tensor tile by tile: stores the first tokens exactly, tags each tile as coded or exact, and runs the codec's kernel.
 //!
 //! # Shape
-//! A tile a head: the exact tokens' numbers; a tag byte; then what the rung wrote ([`CODED`]), or the planes of the numbers
+//! One tile per head: the values of the exact tokens, a tag byte, then the codec's output ([`CODED`]) or the values' byte planes
 //! ([`KEPT`]).
 
 use std::marker::PhantomData;

@@ -1,10 +1,11 @@
-//! Responsible for eight-bit codes between the least and the greatest number of a token. It must never know which rung asks.
+//! Per-token 8-bit min-max quantization.
 //!
 //! # Shape
-//! Unit, the tokens' ranges, `code[tokens][dims]`, a byte each.
+//! The tile's scale unit, the tokens' ranges, then `code[tokens][dims]` with one byte per code.
 //!
 //! # Source
-//! KIVI (arXiv 2402.02750), section 3: values have no outlier channels, and a token's error stays with the token's weight.
+//! KIVI (arXiv 2402.02750), section 3: values have no outlier channels, and a token's error is scaled by its own attention
+//! weight.
 
 use super::cursor::Cursor;
 use super::decode::DecodeError;

@@ -1,15 +1,14 @@
-//! Responsible for finding a vertex by its key. It must never know how vertices are linked.
+//! The hash index from block key to forest vertex.
 //!
-//! Keys are digests under a secret: their own bytes are the hash, and nobody can choose them to collide. The table is made
-//! for one thing, that a lookup or a store of a random key touches as few cache lines as can be:
+//! Keys are keyed digests, so their bytes serve as the hash and clients cannot choose colliding keys. The table is designed so
+//! that a lookup or insert of a random key touches as few cache lines as possible:
 //!
-//! - A *group* is one cache line: ten numbers of vertices and sixteen bits of hash for each. A lookup that fails reads one
-//!   line, one that succeeds another for the key itself.
-//! - A table that doubles moves each entry from group `g` to `g` or `g + size`. The next bit of its hash says which, and is
-//!   among the sixteen, so growing reads no keys: it is two sequential streams.
-//! - There are 256 tables of unequal shares, from one to two in steps: they double one after another and not all at once.
-//!   No store waits for a million entries to move, and memory stays near 11.6 bytes an entry, where equal shares
-//!   would swing between 8 and 16.
+//! - A *group* is one cache line: ten vertex numbers, each with 16 bits of hash. A miss reads one line; a hit reads a second one
+//!   for the key itself.
+//! - When a table doubles, each entry moves from group `g` to `g` or `g + size`. The deciding hash bit is among the stored 16, so
+//!   growth reads no keys and runs as two sequential streams.
+//! - There are 256 tables whose shares of the keys range from one to two, so they double at different times. No insert waits for
+//!   a million entries to move, and memory stays near 11.6 bytes per entry, where equal shares would swing between 8 and 16.
 #![expect(
     clippy::indexing_slicing,
     clippy::as_conversions,

@@ -1,5 +1,4 @@
-//! Responsible for the longest-prefix match: how far proofs and numbers carry, so that few keys are looked up. It must never
-//! change the forest.
+//! Longest-prefix matching. It uses what each found block proves about its ancestors to look up few keys, and is read-only.
 #![expect(
     clippy::indexing_slicing,
     reason = "positions are below keys.len() by the bounds that each loop keeps"

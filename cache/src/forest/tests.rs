@@ -1,4 +1,4 @@
-//! Tests of the forest against a model that is a set of keys, and a match that is a scan.
+//! Tests of the forest against a model: a set of keys, matched by a linear scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 

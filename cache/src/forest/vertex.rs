@@ -1,4 +1,4 @@
-//! Responsible for the bytes of one vertex of the forest. It must never know the rules by which they change.
+//! The memory layout of one forest vertex.
 
 use crate::key::BlockKey;
 

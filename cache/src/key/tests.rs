@@ -1,4 +1,4 @@
-//! Tests of keys: golden vectors, and that different inputs never meet.
+//! Tests of key derivation: golden vectors, and distinct keys for distinct inputs.
 
 use std::collections::BTreeSet;
 

@@ -1,28 +1,29 @@
-//! Responsible for the adaptive policy, "prefix Gittins": each block is kept for the cost it is expected to save for each
-//! byte and request from now on. It must never know keys' owners, pages or clocks.
+//! The adaptive eviction policy, "prefix Gittins": it ranks blocks by the recompute cost that they are expected to save, per byte
+//! and per request.
 //!
 //! # Source
-//! Ours, from parts that are others': see `curve` for the index and the estimates, Jaleel-like sampling of candidates from
-//! Psounis, Prabhakar, "A randomized web-cache replacement scheme", 2001, and Waldspurger, Saemundsson, Ahmad, Park, "Cache
-//! modeling and optimization using miniature simulations", ATC 2017.
+//! Our own combination of published parts. See `curve` for the index and the estimates. Candidate sampling follows Psounis,
+//! Prabhakar, "A randomized web-cache replacement scheme", 2001, and Waldspurger, Saemundsson, Ahmad, Park, "Cache modeling and
+//! optimization using miniature simulations", ATC 2017.
 //!
-//! # How
-//! 1. A block's *class* is what is cheap to know of it: how often it was used, how deep it lies, how many children it ever
-//!    had, which visit to its path stored it.
-//! 2. For each class, lives are counted by their length in requests: from a use to the next, or until they are lost from
-//!    sight. Blocks that are gone are watched on as ghosts, so what is evicted does not bias what is learned.
-//! 3. The *index* of a class at an age is the best ratio of the chance of a use to the time waited for it, plus a small prior for hits.
-//!    Where a client said when it will use a block, the greater of this and of what `hints` makes of that.
-//! 4. Score = index × cost of computing the block again ÷ bytes it takes as it is stored.
-//! 5. A victim is the lowest score among some leaves drawn by chance, those that victims left as leaves, and the newest; of equal ones
-//!    the deepest. Chains mostly go whole, so nothing is drawn while a candidate is as low as the last draw's victim. A newcomer whose
-//!    score is lower still is not stored at all.
-//! 6. Where a chain's runs lie on several shards, a leaf here may be what leads to blocks elsewhere, and each shard decides alone. So
-//!    that all of them give up the same chains, and from their ends, blocks are then *spread*: depth and visit make no class, the last
-//!    block of a run counts as continued, and a block is worth the more the nearer it lies to the root.
-//! 7. A *standalone* block has depth 0 and never had a child. It may be any part of a prefix that its client keeps track of, and evicting
-//!    such blocks by score leaves gaps in every prefix. So they go in exact LRU order, and only the oldest competes with the chains. They
-//!    share one class, so that its score is what the end of the queue is worth, not what that one block has been through.
+//! # Algorithm
+//! 1. A block's *class* consists of features that are cheap to track: its hits, its depth, the number of children it ever had,
+//!    and the conversation turn (visit to its path) that stored it.
+//! 2. For each class, the policy counts reuse intervals in requests: from one use to the next, or until the block is no longer
+//!    tracked. Evicted blocks are tracked as ghosts, so that eviction does not bias the estimates.
+//! 3. The *index* of a class at a given age is the best ratio of reuse probability to waiting time, plus a small prior for hits.
+//!    If a client has announced a use, the index is the greater of this and the value from `hints`.
+//! 4. Score = index × recompute cost ÷ stored bytes.
+//! 5. The victim has the lowest score among randomly sampled leaves, the leaves that earlier evictions exposed, and the newest;
+//!    ties go to the deepest. Chains are usually evicted whole, so no new sample is taken while a candidate scores as low as the
+//!    last sample's victim. A new block that scores lower still is not admitted.
+//! 6. When a chain's runs are on several shards, a local leaf may have descendants elsewhere, and each shard evicts
+//!    independently. To make all shards evict the same chains, and from the end, such blocks are marked *spread*: depth and turn
+//!    do not affect the class, the last block of a run counts as having a child, and blocks nearer the root are worth more.
+//! 7. A *standalone* block has depth 0 and never had a child. It may be any part of a prefix that the client tracks itself, and
+//!    evicting such blocks by score leaves gaps in every prefix. They are therefore evicted in exact LRU order, and only the
+//!    oldest competes with the chains. They share one class, so that its score reflects the end of the queue and not one block's
+//!    history.
 #![expect(
     clippy::indexing_slicing,
     reason = "every id is reached when it is admitted; lists of leaves are two"

@@ -1,8 +1,8 @@
-//! Responsible for ARC: recency and frequency in balance. It must never know more of the past than its ghosts.
+//! The ARC eviction policy, which balances recency and frequency.
 //!
 //! # Source
-//! Megiddo, Modha, "ARC: a self-tuning, low overhead replacement cache", FAST 2003, figure 4. The room is the number of
-//! blocks present when room is needed.
+//! Megiddo, Modha, "ARC: a self-tuning, low overhead replacement cache", FAST 2003, figure 4. The capacity is taken to be the
+//! number of blocks present when an eviction is needed.
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};

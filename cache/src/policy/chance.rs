@@ -1,4 +1,4 @@
-//! Responsible for chance from a seed. It must never be used for secrets.
+//! A seeded pseudorandom number generator. It is not cryptographic: never use it for secrets.
 //!
 //! # Source
 //! SplitMix64: Steele, Lea, Flood, "Fast splittable pseudorandom number generators", 2014.

@@ -1,4 +1,4 @@
-//! Responsible for the words in which a policy accounts for its decisions. It must never decide anything.
+//! Types in which a policy reports its statistics and explains a block's rank.
 
 use std::fmt;
 

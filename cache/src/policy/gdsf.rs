@@ -1,5 +1,4 @@
-//! Responsible for GDSF: uses times cost for each byte, on a floor that rises with every victim. It must never know when a
-//! block was used.
+//! The GDSF eviction policy: priority is frequency times cost per byte, plus a floor that rises with every eviction.
 //!
 //! # Source
 //! Cherkasova, "Improving WWW proxies performance with Greedy-Dual-Size-Frequency caching policy", HP Labs 1998.

@@ -1,12 +1,11 @@
-//! Responsible for remembering blocks that are gone, in the order in which they went, up to a bound that its user sets. It
-//! must never know what is remembered of them.
+//! A ghost list: records of evicted blocks in eviction order, up to a limit that the caller sets.
 //!
-//! Entries lie in a ring, oldest first; a table of ring numbers finds them by hash. Beside each number stands enough of its hash
-//! that the ring is read for the entry itself only: one line from memory says that a key is no ghost, and two that it is one.
+//! Entries are in a ring buffer, oldest first, and a hash table maps keys to ring positions. The table stores enough of each hash
+//! that the ring is read only for a match: a miss reads one cache line, and a hit two.
 //!
-//! Taking an entry out of the middle leaves a hole, and holes are closed when they outnumber the entries, so every operation is
-//! amortised O(1). Two keys with one hash would be taken for one another: at 64 bits and millions of ghosts that happens once in a
-//! million caches, and costs a wrong guess.
+//! Removing an entry from the middle leaves a hole. Holes are compacted when they outnumber the entries, so every operation is
+//! amortized O(1). Keys with equal hashes are confused with each other. With 64 bits and millions of ghosts, that happens in one
+//! of a million caches, and costs only a wrong guess.
 #![expect(
     clippy::indexing_slicing,
     clippy::as_conversions,

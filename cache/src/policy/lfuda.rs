@@ -1,18 +1,17 @@
-//! Responsible for least frequently used first, with ageing, among leaves. It must never know what else a policy could
-//! count.
+//! The LFUDA eviction policy: least frequently used leaf first, with dynamic ageing.
 //!
 //! # Source
-//! LFU with dynamic ageing: Arlitt, Cherkasova, Dilley, Friedrich, Jin, "Evaluating content management techniques for web
-//! proxy caches", 1999 (there for equal sizes). A block's *merit* is one more than its uses, plus the age at its last use; the age is
-//! the merit of the latest victim. What was popular long ago is thus overtaken by what is used now.
+//! Arlitt, Cherkasova, Dilley, Friedrich, Jin, "Evaluating content management techniques for web proxy caches", 1999 (for equal
+//! sizes). A block's priority, or *merit*, is its uses plus one, plus the cache's age at its last use. The age is the merit of
+//! the latest victim, so blocks in use now overtake those that were popular long ago.
 //!
-//! # Why being stored is no use
-//! A chain of n blocks is stored by n events. If each counted, the root would inherit n uses from one request nobody
-//! repeated, and outlive what is in use. Blocks start with no uses, the current age, and the one that all have: it makes the
-//! age rise with every generation that goes unused.
+//! # Why storing does not count as a use
+//! A chain of n blocks is stored by n events. If each counted, the root would inherit n uses from a single request and outlive
+//! blocks that are in use. A block starts with no uses, the current age, and the constant one, which makes the age rise with
+//! every generation that is evicted unused.
 //!
-//! Equal merits form a list, colder ones first; lists are found by merit in a B-tree that has as many keys as there are
-//! different merits: few, since merits differ by numbers of uses.
+//! Blocks of equal merit form a list, coldest first. A B-tree maps each distinct merit to its list; there are few, because merits
+//! differ by use counts.
 #![expect(
     clippy::indexing_slicing,
     reason = "every id is reached when it is admitted"

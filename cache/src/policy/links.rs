@@ -1,4 +1,4 @@
-//! Responsible for doubly linked lists through records of a slab, coldest first. It must never know what the order means.
+//! Intrusive doubly linked lists over slab records, coldest first.
 
 use crate::slab::Slab;
 

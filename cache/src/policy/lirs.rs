@@ -1,10 +1,9 @@
-//! Responsible for LIRS: blocks are ranked by the time between their last two uses. It must never know how often a block was
-//! used.
+//! The LIRS eviction policy, which ranks blocks by the time between their last two uses.
 //!
 //! # Source
-//! Jiang, Zhang, "LIRS: an efficient low inter-reference recency set replacement policy", SIGMETRICS 2002. Its stack is not
-//! kept as a list: a block is in the stack exactly when its last use is later than that of the coldest block of low
-//! inter-reference recency, so comparing two numbers says it, and pruning costs nothing.
+//! Jiang, Zhang, "LIRS: an efficient low inter-reference recency set replacement policy", SIGMETRICS 2002. The LIRS stack is
+//! implicit here: a block is in it exactly when its last use is later than that of the coldest LIR block. Membership is one
+//! comparison, and pruning is free.
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};

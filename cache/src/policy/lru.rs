@@ -1,14 +1,14 @@
-//! Responsible for least recently used first, among leaves, in O(1). It must never know what else a policy could count.
+//! The LRU eviction policy: least recently used leaf first, in O(1).
 //!
 //! # Source
-//! The list is as old as paging (Belady, "A study of replacement algorithms for a virtual-storage computer", 1966); leaf
-//! first, with the parent following its child, is SGLang's radix cache (Zheng et al., "SGLang: Efficient Execution of
-//! Structured Language Model Programs", 2024, section 3), here without its touch of every ancestor.
+//! LRU: Belady, "A study of replacement algorithms for a virtual-storage computer", 1966. Evicting leaves first, and the parent
+//! after its child, follows SGLang's radix cache (Zheng et al., "SGLang: Efficient Execution of Structured Language Model
+//! Programs", 2024, section 3), but without touching every ancestor.
 //!
 //! # Why O(1)
-//! The list is ordered by last use. A touch moves to the hot end. An heir with an older last use takes its child's place in
-//! the list, which is where its new last use belongs. Only when the child stood in no list, or in the other rank's, is
-//! there no such place, and then a bounded search finds one; see [`PLACE_STEPS_MAX`].
+//! The list is ordered by last use, and a touch moves a block to the hot end. A parent that inherits a later last use takes its
+//! child's position, which is the right one for that time. Only if the child was in no list, or in the other rank's list, does a
+//! bounded search find the position; see [`PLACE_STEPS_MAX`].
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::leaves;

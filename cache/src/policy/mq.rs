@@ -1,8 +1,8 @@
-//! Responsible for MQ: queues by the logarithm of uses, with a lifetime in each. It must never know costs.
+//! The MQ eviction policy: blocks are queued by the logarithm of their use count, and demoted after an idle lifetime.
 //!
 //! # Source
-//! Zhou, Philbin, Li, "The multi-queue replacement algorithm for second level buffer caches", USENIX ATC 2001: eight queues,
-//! the uses of what is gone remembered for four times the room. The lifetime is libCacheSim's default.
+//! Zhou, Philbin, Li, "The multi-queue replacement algorithm for second level buffer caches", USENIX ATC 2001: eight queues, and
+//! use counts of evicted blocks for four times the capacity. The lifetime is libCacheSim's default.
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};

@@ -1,5 +1,4 @@
-//! Responsible for what a block saves when it is used, in numbers. It must never know how likely a use is: that is the
-//! policy's score.
+//! The cost model: the prefill work that a hit on a block saves.
 //!
 //! # Source
 //! Linear and quadratic parts of a transformer's prefill: Kaplan et al., "Scaling laws for neural language models", 2020,

@@ -1,6 +1,5 @@
-//! Responsible for blocks in several lists, with what all list-keeping policies do alike: inner blocks and leased ones stay
-//! where they are until a search meets them, soft pins have a list of their own, heirs take the places of their children.
-//! It must never know what a list means to its policy.
+//! Multi-queue bookkeeping shared by the list-based policies. Inner and leased blocks stay queued until a victim search meets
+//! them, soft-pinned blocks have their own list, and a parent takes the position of its removed child.
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::LOOK_MAX;

@@ -1,4 +1,4 @@
-//! Responsible for the list of policies by name. It must never know how any of them works.
+//! The registry of policies by name.
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
-//! Responsible for S3-FIFO: a small queue on probation, a main one, and ghosts. It must never know recency.
+//! The S3-FIFO eviction policy: a small probationary queue, a main queue and a ghost queue.
 //!
 //! # Source
-//! Yang, Zhang, Qiu, Yue, Rashmi, "FIFO queues are all you need for cache eviction", SOSP 2023, with its defaults: a tenth
-//! of the room on probation, two uses there to get into the main queue, ghosts for nine tenths of the room.
+//! Yang, Zhang, Qiu, Yue, Rashmi, "FIFO queues are all you need for cache eviction", SOSP 2023, with its defaults: the small
+//! queue has 10 % of the capacity, two uses there promote a block, and ghosts cover 90 % of the capacity.
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::LOOK_MAX;

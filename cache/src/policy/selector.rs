@@ -1,23 +1,24 @@
-//! Responsible for choosing among policies: each serves a sample of what the shard is asked for in a small cache of its own, and the one
-//! that saves most there orders the shard's evictions. It must never know how any of them works.
+//! The policy selector: simulates each candidate policy in a small shadow cache on a sample of the shard's requests, and evicts
+//! with the one that saves most.
 //!
 //! # Source
-//! Waldspurger, Saemundsson, Ahmad, Park, "Cache modeling and optimization using miniature simulations", ATC 2017; see `sample` for which
-//! blocks are looked at, and `contest` for when a lead is enough. That chains are sampled as shorter chains is ours.
+//! Waldspurger, Saemundsson, Ahmad, Park, "Cache modeling and optimization using miniature simulations", ATC 2017. See `sample`
+//! for how blocks are sampled, and `contest` for when the selector switches. Sampling chains as shorter chains is our addition.
 //!
-//! # How
+//! # Design
 //! ```text
 //!                        ┌▶ order of adaptive ──┐
-//! what the shard tells ──┼▶ order of lru        ├── the leader's victim ──▶ shard
+//! the shard's events ────┼▶ order of lru        ├── the leader's victim ──▶ shard
 //!          │             └▶ order of lirs       ┘             ▲
 //!          ▼                                                  │
 //!       sample ──▶ a cache for each candidate ──▶ contest ────┘
 //! ```
-//! Every candidate is told of every block, so that another can take over between two requests with nothing to learn first. The price is
-//! the memory and the time of all of them together. The small caches take a few mebibytes, however large the shard is.
 //!
-//! # What the sample does not see
-//! Leases, pins and what clients expect to use: the small caches go by uses alone.
+//! Every candidate tracks every block, so another can take over between two requests without warming up. This costs the memory
+//! and time of all candidates together. The shadow caches take a few MiB, whatever the shard's size.
+//!
+//! # Limits
+//! The shadow caches see only uses. They ignore leases, pins and client hints.
 #![expect(
     clippy::indexing_slicing,
     reason = "the leader is a place that the contest took from the array of candidates"

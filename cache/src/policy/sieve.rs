@@ -1,8 +1,8 @@
-//! Responsible for SIEVE: one queue, one hand, one bit a block. It must never know how often a block was used.
+//! The SIEVE eviction policy: one queue, one hand and one bit per block.
 //!
 //! # Source
-//! Zhang, Yang, Yue, Vigfusson, Rashmi, "SIEVE is simpler than LRU", NSDI 2024. It is not proof against scans, and on chains
-//! it does worse than LRU; it is here for comparison.
+//! Zhang, Yang, Yue, Vigfusson, Rashmi, "SIEVE is simpler than LRU", NSDI 2024. It is not scan-resistant and does worse than LRU
+//! on chains; it is included for comparison.
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::LOOK_MAX;

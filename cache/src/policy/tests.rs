@@ -1,4 +1,4 @@
-//! Tests of the policies against models that touch every ancestor of what is used, which the policies never do.
+//! Tests of the policies against models that touch every ancestor of a used block, to check lazy touches.
 
 use std::collections::BTreeMap;
 

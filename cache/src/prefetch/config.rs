@@ -1,4 +1,4 @@
-//! Responsible for what a prefetcher is told before it begins. It must never know where the values come from.
+//! The prefetcher's configuration.
 
 /// Share of the bytes in flight that reading ahead may take: a request that waits comes first.
 const READ_AHEAD_SHARE: u64 = 2;

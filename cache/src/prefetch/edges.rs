@@ -1,8 +1,8 @@
-//! Responsible for which block mostly follows which, as seen in requests. It must never know where blocks are.
+//! The successor table: which block usually follows which in requests.
 //!
 //! # Source
-//! A Markov table of the first order (Joseph, Grunwald, "Prefetching using Markov predictors", ISCA 1997), with one follower
-//! kept a block: in a tree of prefixes most blocks have one child, and where they have many, none is likely.
+//! A first-order Markov table (Joseph, Grunwald, "Prefetching using Markov predictors", ISCA 1997) with one successor per block.
+//! In a prefix tree most blocks have one child, and where there are many, none is likely.
 
 use std::collections::{BTreeMap, VecDeque};
 

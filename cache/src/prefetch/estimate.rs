@@ -1,12 +1,12 @@
-//! Responsible for how long loading and computing take, as measured. It must never decide between them.
+//! Estimates of load time and compute time, fitted to measurements.
 //!
 //! # Formula
-//! Loading `b` bytes over a link takes `latency + b / bandwidth`, the two fitted by least squares to what was measured, older
-//! measurements fading. Bytes already on their way over the link count as if they were part of the load. Over several links
-//! at once it takes as long as over the slowest.
+//! Loading `b` bytes over a link takes `latency + b / bandwidth`. Both parameters are fitted by least squares, with older
+//! measurements decaying. Bytes already in flight on the link count as part of the load. A load over several links takes as long
+//! as the slowest.
 //!
-//! Computing `n` tokens behind `p` others takes `unit × n (1 + (p + n / 2) / 53 000)`: the prefill's linear and quadratic
-//! parts as in [`price`], the unit measured.
+//! Computing `n` tokens after `p` others takes `unit × n (1 + (p + n / 2) / 53 000)`. These are the linear and quadratic parts of
+//! prefill, as in [`price`]; `unit` is measured.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! Responsible for everything that a prefetcher is told and everything that it asks for. It must never know who tells, nor
-//! how a block travels.
+//! The prefetcher's inputs (events) and outputs (effects).
 
 use super::source::Source;
 use crate::event::{ArenaId, Ticket};

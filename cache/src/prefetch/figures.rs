@@ -1,8 +1,8 @@
-//! Responsible for what prefetching did, in numbers. It must never decide by them: that is the throttle's.
+//! Prefetch statistics.
 //!
 //! # Source
-//! Srinivasan, Davidson, Tyson, "A prefetch taxonomy", IEEE Transactions on Computers 2004: useful, late, useless and
-//! polluting prefetches told apart.
+//! Srinivasan, Davidson, Tyson, "A prefetch taxonomy", IEEE Transactions on Computers 2004, which distinguishes useful, late,
+//! useless and polluting prefetches.
 
 use super::source::{BySource, Source};
 use crate::policy::as_f64;

@@ -1,10 +1,9 @@
-//! Responsible for how likely a conversation goes on within some time, by how long it has been silent. It must never know
-//! single conversations.
+//! Estimates the probability that a conversation resumes within a given time, from how long it has been idle.
 //!
 //! # Source
-//! Lives counted by age and class, those that go on among them: Kaplan, Meier, "Nonparametric estimation from incomplete
-//! observations", 1958; the same estimate as the adaptive policy's, whose ages are requests while these are milliseconds: what
-//! is to be foreseen here is when, not before what.
+//! Idle periods are counted by age and class, including unfinished ones: Kaplan, Meier, "Nonparametric estimation from incomplete
+//! observations", 1958. The adaptive policy uses the same estimator with ages in requests. Here they are in milliseconds, because
+//! prefetching must predict a time and not an order.
 #![expect(
     clippy::indexing_slicing,
     reason = "classes and bins come from the functions that make them, which keep them below the tables' sizes"

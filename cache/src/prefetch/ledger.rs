@@ -1,10 +1,9 @@
-//! Responsible for the fate of every block that was fetched ahead, until it is known, and for what they pushed out. It must
-//! never decide what is fetched.
+//! Tracks each prefetched block until its outcome is known, and the evictions that prefetching caused.
 //!
-//! # Blame
-//! A block that goes to make room would have stayed, had no unused block of ours lain in its place. So each source is blamed
-//! for as many bytes that go as it has lying here unused, and no more; a block it is blamed for that is asked for again and
-//! not here is pollution.
+//! # Attribution
+//! An evicted block would have stayed if no unused prefetched block had taken its space. Each source is therefore charged with
+//! evicted bytes up to the amount that it holds unused. If a block charged to a source is requested again and misses, it counts
+//! as pollution.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,4 +1,4 @@
-//! Responsible for blocks that are to be fetched and wait for room in the budgets. It must never know the budgets.
+//! The queue of planned prefetches that wait for budget.
 
 use std::collections::{BTreeSet, VecDeque};
 

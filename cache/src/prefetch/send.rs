@@ -1,4 +1,4 @@
-//! Responsible for sending what waits as far as the budgets allow. It must never decide what is worth it.
+//! Issues queued prefetches as far as the budgets allow.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,8 +1,7 @@
-//! Responsible for conversations: which chain each has reached, how long it has been silent, and when it is worth a look. It
-//! must never know where blocks are.
+//! Tracks conversations: the chain that each has reached, its idle time, and when to consider prefetching it.
 //!
-//! A conversation is what a client names so, or else whatever continues the end of a chain. The last block of a prompt is
-//! seldom full and another one when it is, so a chain may be continued from the block before its last, too.
+//! A conversation is identified by the client, or else inferred when a request extends the end of a chain. A prompt's last block
+//! is rarely full and changes when it fills, so a chain may also be extended from its second-to-last block.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Responsible for the reasons to fetch a block before it is asked for. It must never know how any of them decides.
+//! The prefetch sources: the reasons for which a block is prefetched.
 
 /// Why a block is fetched before it is asked for, the surest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

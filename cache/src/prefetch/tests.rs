@@ -1,4 +1,4 @@
-//! What the tests of the prefetcher share: a machine, what it was told, what it asked for. It must never decide what happens next.
+//! The fixture shared by the prefetcher's tests: a prefetcher with its events and effects.
 
 use std::collections::VecDeque;
 

@@ -1,15 +1,15 @@
-//! Responsible for how much one source may put at risk, by how much of it was used. It must never know blocks.
+//! The per-source throttle: limits a source's speculative bytes according to its accuracy.
 //!
 //! # Break-even
-//! A block that is fetched ahead and used saves the time its request would have waited for it, `w`. Every block that is
-//! fetched ahead takes the link for about the same `w`, of which demand feels a share: as long as prefetching has at most
-//! half of the bytes in flight and meets demand on half of them, a quarter. So a source saves more than it costs while
+//! A prefetched block that is used saves the time `w` that its request would have waited. Every prefetched block occupies the
+//! link for about the same `w`, and delays demand traffic by a share of that. If prefetching has at most half of the bytes in
+//! flight, and half of those compete with demand, the share is a quarter. A source therefore pays off while
 //! `accuracy × w > w / 4`: the break-even accuracy is one in four.
 //!
-//! # How
-//! The allowance halves after every window of blocks below break-even and doubles after every one above. Below its smallest
-//! value the source is closed. A closed source is tried again by small probes, drawn by chance among what it would have
-//! fetched, after a time that doubles with every probe that fails; the first that is above break-even opens it.
+//! # Algorithm
+//! The allowance halves after each window of blocks below break-even, and doubles after each window above it. Below the minimum
+//! allowance, the source is closed. A closed source is retried with small probes, chosen at random from what it would have
+//! fetched. The delay doubles after each failed probe, and the first probe above break-even reopens the source.
 
 use crate::policy::chance::Chance;
 use crate::time::Now;

@@ -1,5 +1,4 @@
-//! Responsible for another order of eviction while a shard is in use: the new policy is told of every block that is here, in the
-//! order in which the old one would have let them go. It must never know how either works.
+//! Switches the eviction policy of a running shard. The new policy receives every block in the old policy's eviction order.
 
 use super::orders::Order;
 use super::{Shard, count, rank_of};

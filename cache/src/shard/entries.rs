@@ -1,5 +1,4 @@
-//! Responsible for entries under the shard's budget: quotas, and who gives way. It must never know what a value means, why it is
-//! written, or when its time is over.
+//! Applies the shard's budget to entries: quotas and eviction.
 
 use std::sync::Arc;
 

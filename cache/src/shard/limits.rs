@@ -1,5 +1,4 @@
-//! Responsible for new limits while a shard is in use: what has to go for them, and what never does. It must never know who
-//! sets them.
+//! Changes the limits of a running shard: what is evicted to meet them, and what never is.
 
 use std::collections::BTreeSet;
 

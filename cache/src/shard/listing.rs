@@ -1,4 +1,4 @@
-//! Responsible for going through everything that a shard holds, piece by piece. It must never know what for.
+//! Paginated listing of a shard's contents.
 
 use super::Shard;
 use crate::effect::{Effect, Listed};

@@ -1,4 +1,4 @@
-//! Responsible for reading blocks: matches, leases and their ends. It must never know how blocks come or go.
+//! Block reads: prefix matches, and taking and releasing leases.
 
 use super::Shard;
 use crate::effect::{Effect, Lent};

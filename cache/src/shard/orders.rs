@@ -1,9 +1,8 @@
-//! Responsible for several orders of eviction in one shard: which of them knows a block, and which names the next victim. It must never
-//! know how one works.
+//! Several eviction policies in one shard: which one tracks a block, and which picks the next victim.
 //!
-//! The scores of two policies cannot be compared. So orders share the room by their working sets, as they would under one LRU: the
-//! victim is named by the one that holds most blocks for each that it used or stored lately. Nothing is set aside, and an idle one loses
-//! what it has.
+//! Scores of different policies are not comparable. The policies therefore share the capacity by working set, as they would under
+//! a single LRU: the victim comes from the policy with the most blocks per recently used or stored block. Nothing is reserved, so
+//! an idle policy loses its blocks.
 
 use super::{Shard, rank_of};
 use crate::event::{ArenaId, Pin};

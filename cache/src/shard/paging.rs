@@ -1,5 +1,4 @@
-//! Responsible for how well blocks lie in their pages: what they fill, what is in pieces, what several sequences share. It must never
-//! know what a page costs.
+//! Page usage: occupancy, scattered blocks, and sharing between sequences.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,8 @@
-//! Responsible for keeping each domain to its quota at the cost of nobody but itself. It must never know why a domain has the quota that it
-//! has.
+//! Enforces each domain's quota without affecting other domains.
 //!
-//! A block or entry that would take its domain beyond its quota comes in when others of the same domain went: blocks first, by its own
-//! policy or else least recently used, then cached entries.
-//! Where nothing of the domain may go, it is refused. Afterwards the limits of the whole shard hold as for
-//! everybody. What a domain holds when its quota is lowered goes as far as it may go; the rest stays, and nothing comes in beside it.
+//! If a new block or entry would exceed its domain's quota, the domain's own data is evicted: blocks first, by the domain's
+//! policy or else LRU, then cached entries. If nothing can be evicted, the write is refused. The shard's overall limits apply
+//! after that. When a quota is lowered, the excess is evicted as far as possible; the rest stays and blocks new writes.
 
 use super::Shard;
 use super::room::Need;

@@ -1,9 +1,8 @@
-//! Responsible for blocks that take another form while they are here: which are worth it, and how one set of pages takes the
-//! place of another. It must never know how numbers are encoded, nor who does it.
+//! Re-encoding of stored blocks: selects the blocks worth shrinking, and swaps their pages for those of the new encoding.
 //!
 //! ```text
-//! Evict ──▶ lent to be made smaller ──▶ Recast ──▶ pages for the new form ──Commit──▶ the block lies there, and its readers keep the
-//!                   │                      │ no room                                  former pages until the last of them is done
+//! Evict ──▶ leased for re-encoding ───▶ Recast ──▶ pages for the new form ──Commit──▶ the block uses them; current readers keep
+//!                   │                      │ no space                                 the old pages until the last one is done
 //!                   └─────── KeepRaw ◀─────┘
 //! ```
 

@@ -1,5 +1,4 @@
-//! Responsible for room: what is used, who gives way, and which memory goes back to the machine. It must never know what
-//! the room is for.
+//! Capacity management: usage accounting, eviction, and returning memory to the operating system.
 
 use super::{Remains, Shard};
 use crate::arena::Extents;

@@ -1,4 +1,4 @@
-//! Responsible for accounting for blocks: how each stands, who would go next, and why. It must never change anything.
+//! Read-only eviction diagnostics: each block's status, the next victims, and the reasons.
 
 use super::Shard;
 use crate::codec::Codec;

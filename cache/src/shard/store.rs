@@ -1,4 +1,4 @@
-//! Responsible for blocks on their way in: reservation, commit, abort. It must never know who fills the pages.
+//! Block writes: reserve, commit and abort.
 
 use super::Shard;
 use crate::arena::Arena;

@@ -1,5 +1,5 @@
-//! Tests of the shard: walks through its contract for `blocks`, `entries` and `limits`, arbitrary events against a naive model in `random`, eviction order
-//! against a model that touches every ancestor in `order`, and the checker of everything the tables must agree on.
+//! Tests of the shard: scenarios in `blocks`, `entries` and `limits`, random events against a naive model in `random`, eviction
+//! order against a model that touches every ancestor in `order`, and a consistency checker for all tables.
 
 use std::sync::Arc;
 

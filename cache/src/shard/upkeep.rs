@@ -1,4 +1,4 @@
-//! Responsible for what operators and time do to blocks: pins, removal, purges, expiry. It must never know why.
+//! Block maintenance: pins, removal, purges and expiry.
 
 use super::Shard;
 use crate::effect::{Effect, PinOutcome};

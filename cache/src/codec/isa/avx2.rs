@@ -1,5 +1,5 @@
-//! Responsible for what compilers do not find by themselves, in instructions of avx2. It must never be named but by the functions
-//! of its parent that establish where those may run.
+//! AVX2 intrinsics for operations that compilers do not vectorize on their own. Call them only through the parent module's
+//! functions, which establish that the CPU supports AVX2.
 
 use core::arch::x86_64 as x86;
 

@@ -1,11 +1,10 @@
-//! Responsible for how likely blocks of a class are used again, by the time since their last use, and for the index that
-//! follows from it. It must never know single blocks.
+//! Per-class estimates of reuse probability by time since last use, and the Gittins index derived from them.
 //!
 //! # Source
-//! Gittins, "Bandit processes and dynamic allocation indices", 1979: with one unit of a scarce resource and several claims to
-//! it, serve the claim with the highest ratio of expected reward to expected time, each at its best stopping time. Reuse
-//! counted by age and class, also for what is gone: Beckmann, Chen, Cidon, "LHD: improving cache hit rate by maximizing hit
-//! density", NSDI 2018. Estimation from lives that are still going on: Kaplan, Meier, 1958.
+//! Gittins, "Bandit processes and dynamic allocation indices", 1979: give a scarce resource to the claim with the highest ratio
+//! of expected reward to expected time, each at its best stopping time. Counting reuse by age and class, including for evicted
+//! blocks: Beckmann, Chen, Cidon, "LHD: improving cache hit rate by maximizing hit density", NSDI 2018. Estimation from censored
+//! intervals: Kaplan, Meier, 1958.
 #![expect(
     clippy::indexing_slicing,
     clippy::as_conversions,

@@ -1,9 +1,8 @@
-//! Responsible for what clients said of uses to come: which blocks, when, and what that is worth in the index's unit. It
-//! must never know what else a block is worth.
+//! Client hints of future uses: which blocks, when, and the index that a hint is worth.
 //!
 //! # Source
-//! Ours. A hint is a use with a chance of [`KEPT`] after a known time, so its index is that chance for each request until then:
-//! Gittins' ratio for a reward that comes at one instant.
+//! Our own. A hint is a use with probability [`KEPT`] at a known time, so its index is that probability divided by the requests
+//! until then: the Gittins ratio for a reward that arrives at a single instant.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,4 @@
-//! Responsible for the candidates for eviction that earlier draws found: the lowest of many draws are kept, so that few
-//! new ones a victim are enough. It must never know what a score is made of.
+//! The eviction pool: keeps the lowest-scoring candidates of earlier samples, so that each eviction needs few new ones.
 //!
 //! # Source
 //! Redis' eviction pool (Sanfilippo, "Random notes on improving the Redis LRU algorithm", 2016); keeping the best of a

@@ -1,5 +1,4 @@
-//! Responsible for what is remembered of one block, present or gone, and which class that puts it in. It must never know
-//! what a class is worth.
+//! The adaptive policy's record of one block, present or evicted, and the class that follows from it.
 #![expect(
     clippy::indexing_slicing,
     clippy::as_conversions,

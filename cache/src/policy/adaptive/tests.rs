@@ -1,4 +1,4 @@
-//! Tests of what is counted of a path, and of what clients say of uses to come, through the policy as a shard drives it.
+//! Tests of per-path statistics and client hints, with the policy driven as a shard drives it.
 
 use super::*;
 use crate::forest::Inserted;

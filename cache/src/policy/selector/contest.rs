@@ -1,11 +1,10 @@
-//! Responsible for when a lead is enough: savings of the candidates in, the place of the one that orders out. It must never know what a
-//! candidate is.
+//! A CUSUM test that decides, from the candidates' savings, when the selector switches policy.
 //!
 //! # Source
-//! Page, "Continuous inspection schemes", Biometrika 1954: evidence that a rival is better is added up request by request and never falls
-//! below nothing, and he takes over when there is enough of it. A wide lead is believed soon, a narrow one late, and equals never
-//! change places. Each request counts as much as its part in the ratio of two likelihoods: that the rival leads by twice
-//! [`LEAD_MIN`], and that he does not lead.
+//! Page, "Continuous inspection schemes", Biometrika 1954. Evidence that a rival is better accumulates per request and never
+//! falls below zero; the rival takes over at a threshold. A wide lead is detected quickly, a narrow one slowly, and equal
+//! candidates never switch. Each request adds its contribution to the likelihood ratio of two hypotheses: that the rival leads by
+//! twice [`LEAD_MIN`], and that it does not lead.
 
 use crate::policy::selector::MANY;
 

@@ -1,13 +1,13 @@
-//! Responsible for which blocks the candidates are judged on, and for what requests ask of them. It must never know a policy.
+//! Samples the blocks, and the requests for them, on which the candidate policies are compared.
 //!
 //! # Source
-//! Blocks are sampled by a hash of their keys, so that a sampled block is seen at each of its uses: Waldspurger, Park, Garthwaite, Ahmad,
-//! "Efficient MRC construction with SHARDS", FAST 2015. That a block then follows the nearest sampled one before it is ours: what is
-//! sampled of a chain is a shorter chain, and goes from its end.
+//! Blocks are sampled by key hash, so every use of a sampled block is seen: Waldspurger, Park, Garthwaite, Ahmad, "Efficient MRC
+//! construction with SHARDS", FAST 2015. We add that a block is linked to its nearest sampled ancestor, so a sampled chain is a
+//! shorter chain and is evicted from its end.
 //!
-//! # How many
-//! The more blocks are here, the smaller the part that is sampled: all up to [`SAMPLED_MAX`], beyond that one in two, four and so on.
-//! What one rate takes, each higher rate takes too.
+//! # Sampling rate
+//! All blocks are sampled up to [`SAMPLED_MAX`]; beyond that one in two, one in four and so on. The sample at a higher rate
+//! includes the sample at every lower rate.
 
 use std::collections::BTreeMap;
 

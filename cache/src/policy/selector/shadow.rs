@@ -1,5 +1,4 @@
-//! Responsible for what one policy would keep of the sampled blocks, had it always been the one that orders. It must never know which
-//! blocks are really here.
+//! A shadow cache: the sampled blocks that one policy would hold if it had always been in charge.
 //!
 //! # Source
 //! Waldspurger, Saemundsson, Ahmad, Park, "Cache modeling and optimization using miniature simulations", ATC 2017.

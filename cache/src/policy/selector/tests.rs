@@ -1,4 +1,4 @@
-//! Tests of a change of the order, with a policy that nobody should choose.
+//! Tests of switching policies, using a deliberately bad candidate.
 
 use super::*;
 use crate::key::BlockKey;

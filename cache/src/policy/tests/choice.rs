@@ -1,4 +1,4 @@
-//! The selector beside the policy that it goes by.
+//! Tests that compare the selector with the policy that it has selected.
 
 use super::*;
 

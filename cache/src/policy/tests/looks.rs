@@ -1,4 +1,4 @@
-//! What policies tell of the blocks that go next, against what they then take.
+//! Tests that compare a policy's predicted victims with those that it then evicts.
 
 use super::*;
 

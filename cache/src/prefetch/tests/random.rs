@@ -1,4 +1,4 @@
-//! Random worlds: whatever happens in whatever order, budgets hold, figures add up, and the same seed does the same.
+//! Randomized tests: for any event sequence, budgets hold, statistics add up, and equal seeds give equal results.
 
 use proptest::prelude::*;
 

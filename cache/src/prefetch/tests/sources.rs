@@ -1,4 +1,4 @@
-//! What each source fetches, and what is said of it afterwards.
+//! Tests of what each source fetches, and of the resulting statistics.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Another order of eviction, and smaller limits, while blocks are there.
+//! Tests of changing the policy and lowering the limits of a populated shard.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Walks through the contract of blocks: storing, lending, pinning, expiring.
+//! Scenario tests of blocks: storing, leasing, pinning and expiry.
 
 use super::*;
 

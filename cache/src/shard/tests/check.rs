@@ -1,4 +1,4 @@
-//! Checks that all tables of a shard tell the same story, by counting everything again from the records.
+//! Checks that a shard's tables are consistent, by recounting everything from the records.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Walks through the contract of entries.
+//! Scenario tests of entries.
 
 use super::*;
 use crate::entry::{Entry, EntryBox, EntryClass, EntryFull};

@@ -1,4 +1,4 @@
-//! Walks through purges, limits and memory.
+//! Scenario tests of purges, limits and memory use.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Eviction order of a whole shard against a list of blocks in which every touch walks to the root.
+//! Tests of a shard's eviction order against a model in which every touch walks to the root.
 
 use std::collections::BTreeMap;
 

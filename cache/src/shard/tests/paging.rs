@@ -1,4 +1,4 @@
-//! How blocks lie in their pages: pieces that are put together beside their readers, and what sequences share.
+//! Tests of page usage: defragmenting blocks while they are read, and sharing between sequences.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Walks through quotas: who gives way for whom, and who is refused.
+//! Scenario tests of quotas: what is evicted, and which writes are refused.
 
 use super::*;
 use crate::entry::{Entry, EntryBox, EntryClass};

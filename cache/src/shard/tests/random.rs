@@ -1,5 +1,5 @@
-//! Arbitrary events against a naive model: every ticket answered once, no page lent twice, memory within the budget, and
-//! exactly the blocks and entries visible that should be.
+//! Random events against a naive model: every ticket gets one response, no page is allocated twice, memory stays within budget,
+//! and exactly the expected blocks and entries are visible.
 
 use std::collections::{BTreeMap, BTreeSet};
 

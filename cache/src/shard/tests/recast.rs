@@ -1,4 +1,4 @@
-//! Walks of blocks that are stored in fewer bytes so that others need not go.
+//! Scenario tests of shrinking blocks to avoid evictions.
 
 use super::*;
 use crate::codec::Codec;

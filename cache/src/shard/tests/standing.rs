@@ -1,4 +1,4 @@
-//! What a shard tells of the order of eviction: who would go next, and why a block stays.
+//! Tests of eviction diagnostics: the next victims, and why a block stays.
 
 use super::*;
 use crate::policy::PolicyKind;

@@ -1,4 +1,4 @@
-//! Responsible for what is done with entries, against a map that forgets nothing by itself.
+//! Checks entry operations against a map that never evicts.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Responsible for turning small numbers into events.
+//! Converts small generated numbers into events.
 
 use super::super::*;
 use super::{Player, Step, chain_to, header_of, parent_of, pick_of, recast_of};

@@ -1,4 +1,4 @@
-//! Responsible for what each effect may say, given what a naive observer knows.
+//! Checks each effect against the naive model.
 
 use super::super::*;
 use super::{

@@ -1,4 +1,4 @@
-//! Responsible for which events are tried, and how often.
+//! The kinds of generated events, and their weights.
 
 use proptest::prelude::*;
 
