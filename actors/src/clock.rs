@@ -1,8 +1,7 @@
-//! The only reader of time in the workspace. Everything else is told what time it is.
+//! The clock: the only code in the workspace that reads the time. All other code receives it from here.
 //!
-//! [`Clock`] hands out [`Now`] (monotonic milliseconds) for decisions and [`UnixMs`] for reports;
-//! a [`Deadline`] is computed once, at the edge of the process, and travels with the request.
-//! This module must never know what the time is used for.
+//! [`Clock`] returns [`Now`] (monotonic milliseconds) for decisions and [`UnixMs`] for reports. A [`Deadline`] is computed once,
+//! when a request enters the process, and travels with it.
 
 #![expect(
     clippy::disallowed_methods,

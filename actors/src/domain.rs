@@ -1,6 +1,4 @@
-//! What a handle is told about the caller: whose keys, and whose memory.
-//!
-//! Drawn up by `cluster` from service and salt; this module must never know services.
+//! The caller's domain as a handle sees it: its key space and its arena. `cluster` derives it from the service and salt.
 
 use std::ops::Deref;
 

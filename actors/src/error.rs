@@ -1,7 +1,6 @@
-//! How a request to the node can fail, whatever it asked for.
+//! Errors common to all requests to the node.
 //!
-//! Outcomes (a miss, an object not admitted) are values and not here. This module must never know
-//! a protocol: doors map these codes to theirs.
+//! Outcomes such as a miss or a declined block are values, not errors. The API layers map these codes to their own protocols.
 
 /// A request did not get an answer from the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,9 +1,8 @@
-//! The eviction actor: keeps headroom in every shard, so that a write seldom has to make its own.
+//! The eviction actor: keeps headroom in every shard, so that writes rarely have to evict.
 //!
-//! Woken by pressure and by a tick, it gives shards short turns, round after round, until all are
-//! below their low watermarks. Which blocks go is the cache's choice, and which of them are worth making
-//! smaller instead; that goes on beside it, and the shard is looked at again afterwards. It must never hold
-//! a shard up for longer than a batch.
+//! On memory pressure and on a tick, it asks the shards to evict in short rounds until all are below their low watermarks. It
+//! never occupies a shard for longer than one batch. The cache chooses which blocks to evict and which to shrink instead.
+//! Shrinking runs in the background, and the shard is checked again afterwards.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,9 +1,8 @@
-//! A guest of a shard: a state machine of the room above that lives inside the shard's turns and owns the shard's entries.
-//!
-//! Responsible for the contract between the two. It must never know what a guest does, nor what a box of entries stands for.
+//! The shard extension (*guest*) interface: a state machine from a higher crate that runs inside the shard actor and owns the
+//! shard's entries.
 //!
 //! ```text
-//!   GuestPort ── permit ──► inbox of the present life ──one wake a window──► ShardActor ──► ShardGuest::handle
+//!   GuestPort ── permit ──► current shard's inbox ──one wake-up per window──► ShardActor ──► ShardGuest::handle
 //!                                                                                │  tick      │
 //!                                                                                └────────────┴──► EntryTable
 //! ```

@@ -1,22 +1,21 @@
-//! One node: the supervision tree that runs the pure cache on real devices and clocks.
+//! The runtime of one node: a supervision tree that runs the cache core on real devices and clocks.
 //!
-//! Responsible for actors, handles, devices, time and restarts. It may use `cache` and `config`; it
-//! must never know slots, services, protocols or models.
+//! This crate has the actors, handles, devices, clock and restart logic. It depends on `cache` and `config`. Slots, services,
+//! protocols and models belong to higher crates.
 //!
 //! ```text
 //!   node                      NodeSupervisor
 //!   ├─ cache                  CacheSupervisor
 //!   │  ├─ shard-0 .. shard-n  ShardActor     one cache::Shard and its device each
-//!   │  ├─ eviction            EvictionActor  headroom, expiry, figures
-//!   │  └─ prefetch            PrefetchActor  blocks from elsewhere, before they are asked for
-//!   ├─ cluster ...            attached by the room above
-//!   └─ gateway ...            attached by the room above that
-//!
-//!   CacheHandle ── permit ── deadline ── one message a shard ──► ShardActor
-//!   GuestPort ── permit ── one wake a window ──► ShardActor's guest, which owns the entries
+//!   │  ├─ eviction            EvictionActor  headroom, expiry, statistics
+//!   │  └─ prefetch            PrefetchActor  fetches remote blocks before they are requested
+//!   ├─ cluster ...            attached by the `cluster` crate
+//!   └─ gateway ...            attached by the `gateway` crate
+//!   CacheHandle ── permit ── deadline ── one message per shard ──► ShardActor
+//!   GuestPort ── permit ── one wake-up per window ──► ShardActor's extension, which owns the entries
 //! ```
 //!
-//! Features: `chaos` compiles hooks that kill, stall and panic actors; for tests of other rooms.
+//! The `chaos` feature compiles hooks that kill, stall and panic actors, for other crates' tests.
 
 pub mod clock;
 mod coder;

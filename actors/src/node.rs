@@ -1,7 +1,6 @@
-//! A node: the root of the supervision tree, and the way in for `cluster` and doors.
+//! The node: the root of the supervision tree, and the entry point for `cluster` and the API layers.
 //!
-//! It starts the cache's branch itself and takes further branches as they come; it stops them in
-//! the reverse order. It must never know what a branch does.
+//! It starts the cache's branch itself and accepts further branches later. It stops them in reverse order.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -1,7 +1,6 @@
-//! How long somebody waits for what comes about by itself, as slots that move do: for as long as it gets on, within a limit.
+//! A progress-based timeout for background work such as slot moves: the wait continues while there is progress, up to a limit.
 //!
-//! A fixed time is too short where a machine is slow, and too long where nothing happens any more. Time is an argument; it must
-//! never know what is waited for.
+//! A fixed timeout is too short on a slow machine and too long once progress has stopped. Time is an argument.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! Inside a node: which shard a run of blocks, or a box of entries, lives in.
+//! Maps a run of blocks, or a partition of entries, to a shard of this node.
 //!
-//! Rendezvous hashing with weights: every shard draws a score from the key, the highest wins, so a
-//! shard that comes or goes moves only its own share. Local to the node and not replicated, so it
-//! must never know slots, epochs or peers.
+//! It uses weighted rendezvous hashing: every shard derives a score from the key and the highest wins, so adding or removing a
+//! shard moves only that shard's share. The mapping is local to the node and is not replicated.
 //!
 //! # Source
 //! Schindelhauer and Schomaker, "Weighted distributed hash tables", SPAA 2005 (the logarithmic

@@ -1,8 +1,8 @@
-//! Blocks made smaller so that fewer have to go: encoded beside the shard, put into fewer pages, the former ones given back.
+//! Shrinks blocks to avoid evictions: encodes a block outside the shard, moves it to fewer pages and releases the old ones.
 //!
-//! Nobody waits for it: whoever reads such a block meanwhile reads it as it was, and a writer that needs room before it is done takes
-//! it from other blocks. What does not get smaller, or finds no pages, stays as it is. Blocks that lie in pieces are put together in the
-//! same way, as they are. It must never know which blocks are worth it.
+//! Nothing waits for this. Readers get the old encoding in the meantime, and a writer that needs space sooner evicts other
+//! blocks. A block that does not shrink, or gets no pages, stays unchanged. Scattered blocks are made contiguous in the same way,
+//! without re-encoding.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

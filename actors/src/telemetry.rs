@@ -1,7 +1,7 @@
-//! The names of this crate's metrics, and their handles.
+//! The names and handles of this crate's metrics.
 //!
-//! A handle is looked up once and then is one atomic operation. This module must never decide
-//! anything: a node without a recorder behaves the same.
+//! A handle is looked up once, and each update is then one atomic operation. Metrics never influence decisions: a node without a
+//! recorder behaves the same.
 
 use metrics::Unit;
 

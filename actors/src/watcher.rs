@@ -1,4 +1,4 @@
-//! Who is told which blocks come and go, so that other nodes may know. It must never know what is done with it.
+//! The observer that is notified when blocks are added or removed, so that other nodes can learn of it.
 
 use std::fmt;
 

@@ -1,5 +1,4 @@
-//! What becomes of a domain's blocks on their way in, and what its readers take. It must never know services, nor where a
-//! block lies.
+//! A domain's encoding settings: how its blocks are encoded on write, and which codecs its readers accept.
 
 use ultrakv_cache::codec::Contract;
 use ultrakv_cache::{BlockHeader, Codec};

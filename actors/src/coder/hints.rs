@@ -1,8 +1,9 @@
-//! Where to begin on the ladder: what blocks of one shape and one wish became lately. It must never decide that a rung is good
-//! enough: that is asked of every block.
+//! Remembers the codec last chosen for each block shape and quality setting, as the start of the next search. Every block is
+//! still checked against its contract.
 //!
-//! Trying every rung from the smallest costs several encodings a block, and neighbours mostly end at the same one. So a block
-//! begins one rung below where the last one ended: errors grow down the ladder, so where that is too coarse, all below it are.
+//! Trying every codec from the smallest costs several encodings per block, and neighbouring blocks usually end at the same one. A
+//! search therefore starts one level coarser than the last result. Errors grow with each level, so if that level is too coarse,
+//! all coarser ones are too.
 
 use std::collections::BTreeMap;
 

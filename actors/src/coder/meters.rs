@@ -1,4 +1,4 @@
-//! What encoding costs and saves, as figures. It must never be read to decide something.
+//! Metrics of what encoding costs and saves.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

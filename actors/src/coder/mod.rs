@@ -1,17 +1,16 @@
-//! Blocks made smaller on their way into the cache, and numbers again on their way out, beside the shards and never in their
-//! turn.
+//! Encodes blocks on write and decodes them on read, on blocking threads outside the shard actors.
 //!
-//! Responsible for how much of that goes on at a time, in threads and in bytes, and for who takes what. Which rung a block
-//! gets is the ladder's business ([`ultrakv_cache::codec`]); where it lies, nobody's here. Stored bytes are what shards hold,
-//! budgets count and nodes send each other; only who reads numbers decodes them.
+//! This module limits the concurrent work, in threads and in bytes, and checks that a reader accepts a block's codec.
+//! [`ultrakv_cache::codec`] chooses the codec. Shards, budgets and transfers between nodes all use the encoded bytes; a block is
+//! decoded only for a reader that needs its values.
 //!
 //! ```text
-//!   put ──▶ encode: a turn ─▶ a thread that may block ─▶ smallest rung allowed, when it saves a page ──▶ shard
-//!   get ──▶ shard ──▶ does the reader take it? ──▶ decode: room, turns ─▶ threads that may block ──▶ numbers
+//!   put ──▶ encode: permit ─▶ blocking thread ─▶ smallest allowed codec, if it saves a page ──▶ shard
+//!   get ──▶ shard ──▶ does the reader accept the codec? ──▶ decode: memory, permits ─▶ blocking threads ──▶ values
 //! ```
 //!
-//! Blocks that were stored as they came may be encoded later, when room is short: each carries the number of the terms under which it
-//! may be ([`Leeway`]).
+//! Blocks stored unencoded may be encoded later, under memory pressure. Each carries the index of the encoding settings that
+//! apply then ([`Leeway`]).
 
 mod encoding;
 mod hints;

@@ -1,4 +1,4 @@
-//! How long this node takes to decode a byte and to compute a token, as measured. It must never decide which of them is better.
+//! This node's measured time to decode a byte and to compute a token.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What goes in comes out: exactly, or within what was accepted, or not at all.
+//! Round-trip tests: a block is returned exactly, within the accepted error, or not at all.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! One block made smaller, or numbers again: the arithmetic, with the buffers it keeps from block to block. It must never wait,
-//! nor know whose block it is.
+//! Encodes or decodes one block, reusing its buffers from block to block. It only computes and never waits.
 
 use bytes::Bytes;
 use ultrakv_cache::codec::{

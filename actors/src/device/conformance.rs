@@ -1,5 +1,4 @@
-//! What every device must do, run over each of them, the fake among them: what tests learn with it
-//! must hold on the real one.
+//! The conformance suite for devices. It also runs on the fake, so that tests with the fake hold for real devices.
 
 use std::sync::Arc;
 

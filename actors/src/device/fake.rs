@@ -1,6 +1,4 @@
-//! A device of plain heap memory that can be told to fail, for tests of everything above it.
-//!
-//! Slow and simple: a map of small pages behind a lock. It must never be used by a node that serves.
+//! A heap-backed device with failure injection, for tests only. It is slow and simple: a map of small pages behind a lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Host memory as a device: one sparse memfd a memory.
+//! The host memory device: one sparse memfd per memory region.
 //!
-//! A memfd rather than the heap, so that pages can be given back one by one and resident memory can be
-//! measured. It is never shared with another process.
+//! Unlike the heap, a memfd can release pages individually, and its resident size can be measured. It is never shared with
+//! another process.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! The one unsafe module of the node: a memfd mapped for reading and writing.
+//! A read-write mapping of a memfd. This is the crate's only unsafe module.
 //!
-//! It must never know pages or leases; [`super::Region`] keeps readers and writers of one range
-//! apart, and this module's contract names that duty.
+//! Callers must keep readers and writers of a range apart; [`super::Region`] does that.
 
 #![expect(
     unsafe_code,

@@ -1,8 +1,7 @@
-//! The port to memory that holds blocks: a GPU's one day, host memory today.
+//! The interface to the memory that holds blocks. Host memory is the only real implementation; there is none for GPUs.
 //!
-//! A [`Device`] opens one sparse [`Memory`] per arena. Which pages hold what is decided by the pure
-//! cache; who may touch them at a moment is decided by `Region`'s claims; the device only stores
-//! and hands back bytes. It must never know keys, domains or policies.
+//! A [`Device`] opens one sparse [`Memory`] per arena, and only stores and returns bytes. The cache core decides what each page
+//! holds, and `Region`'s claims decide who may access it.
 
 mod fake;
 mod host;

@@ -1,13 +1,11 @@
-//! One arena's memory with a count of who uses each extent at the moment.
+//! One arena's memory, with a count of the current users of each extent.
 //!
-//! The pure cache decides what lies where and promises that a leased page is never reused. The
-//! counts here check that promise at the moment it matters, keep bytes valid for readers that
-//! outlive a shard, and let a dead shard's memory shrink to what is still being read. This module
-//! must never know keys or leases' times.
+//! The cache core guarantees that a leased page is never reused. The counts check that guarantee on access, keep bytes valid for
+//! readers that outlive a shard, and let a dead shard's memory shrink to the pages still being read.
 //!
 //! ```text
-//!   shard lives      claims: 0 free, n readers, or one writer; pages are given back by the cache
-//!   shard is dead    `retire`: unclaimed pages are given back at once, claimed ones at their drop
+//!   shard running    claims: 0 free, n readers, or one writer; the cache releases pages
+//!   shard dead       `retire`: unclaimed pages are released at once, claimed ones when the claim is dropped
 //! ```
 
 use std::collections::BTreeMap;

@@ -1,6 +1,4 @@
-//! Questions about blocks: how many are here, lend them, pin them, drop them.
-//!
-//! It must never know what a block holds.
+//! Block operations on the handle: count, lease, pin and remove.
 
 use futures::future::try_join_all;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome, Tips};

@@ -1,7 +1,7 @@
-//! The node's limits and its order of eviction, changed while it runs.
+//! Changes the node's budget and eviction policy at run time.
 //!
-//! Orders, which get in when clients fill the gate, and which every later life of a shard begins with. It must never know where
-//! they come from, nor outlive the process: settings say what the next one begins with.
+//! These commands are admitted even when clients hold all permits, and they survive shard restarts. They do not survive the
+//! process: the next one starts from the settings.
 
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;

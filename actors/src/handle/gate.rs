@@ -1,7 +1,7 @@
-//! The gate before a shard's mailbox: permits for requests and for payload bytes in flight.
+//! Admission control for a shard's mailbox: permits for requests and for payload bytes in flight.
 //!
-//! ractor's mailboxes have no limit, so the limit is here: a caller without a permit is told `Busy`
-//! at once and nothing is queued. It must never know what the requests ask for.
+//! ractor's mailboxes are unbounded, so the limit is enforced here. A caller that gets no permit receives `Busy` at once, and
+//! nothing is queued.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
-//! Guests: who lives in the shards, how they are reached, and which of them has which box of entries.
-//!
-//! It must never know what a box stands for.
+//! Access to shard extensions (*guests*): installing them, reaching them, and finding the one that owns a partition of entries.
 
 use std::sync::Arc;
 

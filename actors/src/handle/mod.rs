@@ -1,8 +1,7 @@
-//! The handle: the one way from outside the actors to the cache of this node.
+//! The cache handle: the only way to reach this node's cache from outside the actors.
 //!
-//! Cloneable, without an `ActorRef`. Each call takes a permit or is told `Busy`, carries a deadline,
-//! sends at most one message a shard, and ends when the shard's life ends. It must never know a
-//! service, a slot or a protocol.
+//! It is cloneable and exposes no `ActorRef`. Each call takes a permit or returns `Busy`, carries a deadline, sends at most one
+//! message per shard, and ends if the shard stops.
 
 mod blocks;
 mod budget;

@@ -1,8 +1,8 @@
-//! Budget that shards lend each other, so that the largest block does not depend on the number of shards.
+//! Budget loans between shards, so that the maximum block size does not depend on the number of shards.
 //!
-//! A block lives in the shard that its run hashes to. If it would take more than half of that shard, the shard borrows the
-//! block's size from all shards, which evict what no longer fits. The loan ends when the block is gone, or when newer loans
-//! need the room. The shards' budgets always sum to the node's.
+//! A block is stored in the shard that its run hashes to. If it would take more than half of that shard, the shard borrows the
+//! block's size from all shards, which evict what no longer fits. The loan ends when the block is gone, or when newer loans need
+//! the capacity. The shards' budgets always sum to the node's.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};

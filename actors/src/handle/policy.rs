@@ -1,6 +1,6 @@
-//! What decides which blocks give way, for operators: how a block stands, and who would go next.
+//! Eviction diagnostics for operators: a block's status, and the next victims.
 //!
-//! Looks only. They are orders, which get in when clients fill the gate. It must never know how a policy works.
+//! These queries are read-only, and are admitted even when clients hold all permits.
 
 use futures::future::try_join_all;
 use ultrakv_cache::{BlockKey, Paging, Standing};

@@ -1,7 +1,6 @@
-//! Storing a block: reserve pages, fill them on the caller's side, commit.
+//! Block writes: reserve pages, fill them on the caller's task, then commit.
 //!
-//! The shard never touches the payload, and nobody sees the block before its last byte is written.
-//! It must never know what a block holds.
+//! The shard never touches the payload, and the block is invisible until its last byte is written.
 
 use std::sync::Arc;
 

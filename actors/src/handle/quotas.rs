@@ -1,6 +1,4 @@
-//! What domains may use of this node, and what they do use.
-//!
-//! It must never know whose a domain is.
+//! Per-domain quotas and usage on this node.
 
 use std::sync::Arc;
 

@@ -1,7 +1,5 @@
-//! What a node is told before it starts: plain values, and how a node's budget is cut over its
-//! shards.
-//!
-//! It must never know where the values come from, save for [`NodePlan::from_settings`], nor how any policy works.
+//! A node's startup configuration as plain values, and the division of its budget among shards. [`NodePlan::from_settings`]
+//! builds it from the settings.
 
 mod split;
 

@@ -1,6 +1,4 @@
-//! Cuts one number into parts, in proportion to weights, so that the parts' sum is the number.
-//!
-//! Pure arithmetic; it must never know what is being cut.
+//! Splits a number in proportion to weights, so that the parts sum exactly to the number.
 
 /// Splits `total` over `weights` by largest remainder: the sum is exactly `total`, and no part is
 /// more than one away from its proportional share.

@@ -1,8 +1,7 @@
-//! The actor: words in, the cache's prefetcher, questions and fetches out. Each of its lives begins with a prefetcher that
-//! has seen nothing; fetches of a life before it land as copies that nobody counts.
+//! The prefetch actor: feeds messages to the cache's prefetcher and runs its location queries and fetches.
 //!
-//! It must never wait for anything once it runs: what takes time is a task beside it, bounded by the port's permits and by a
-//! deadline.
+//! After a restart, the prefetcher has no history; fetches started earlier still arrive as copies, but are not counted. The
+//! running actor never waits: slow work runs in separate tasks, bounded by the port's permits and by a deadline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

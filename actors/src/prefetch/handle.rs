@@ -1,7 +1,6 @@
-//! The way to the prefetch actor, for doors, shards and the cluster: a permit first, and whoever gets none is not heard,
-//! which costs nobody anything but a block that is not fetched ahead.
+//! The handle through which the API layers, shards and the cluster notify the prefetch actor.
 //!
-//! It must never wait, nor hold up who tells.
+//! It never blocks the caller. A notification that gets no permit is dropped, which costs only a missed prefetch.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

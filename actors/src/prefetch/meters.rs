@@ -1,5 +1,4 @@
-//! The metrics of prefetching: looked up at the actor's start, moved forward once a tick. It must never be read to decide
-//! something.
+//! Prefetch metrics, registered when the actor starts and updated on each tick.
 
 use metrics::{Counter, Gauge, counter, gauge};
 use ultrakv_cache::prefetch::{BySource, Source};

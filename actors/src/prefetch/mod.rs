@@ -1,13 +1,14 @@
-//! Prefetching on a node: the actor that drives the cache's prefetcher, the handle through which it is told what happens, and
-//! the sink through which it fetches from elsewhere.
+//! Prefetching on a node: the actor that drives the cache's prefetcher, the handle that notifies it, and the sink through which
+//! it fetches remote blocks.
 //!
 //! ```text
-//!   doors ── arrived, demanded, computed ──► PrefetchHandle ── permit ──► PrefetchActor ── cache::Prefetcher
+//!   APIs ─── arrived, demanded, computed ──► PrefetchHandle ── permit ──► PrefetchActor ── cache::Prefetcher
 //!   shards ── vanished ────────────────────────────┘                       │        ▲
 //!                                                        Locate, Fetch     ▼        │ Located, Landed
 //!                                                                     PrefetchSink (cluster) ──► local shard
 //! ```
-//! What is lost on the way costs a block that was not fetched ahead, and nothing else. It must never know nodes or lanes.
+//!
+//! A lost message costs only a missed prefetch.
 
 mod actor;
 mod handle;

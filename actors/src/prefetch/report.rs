@@ -1,4 +1,4 @@
-//! What prefetching did, as operators see it. Plain values; it must never hold anything that lives.
+//! A snapshot of prefetch statistics for operators.
 
 use ultrakv_cache::prefetch::{BySource, Prefetcher, Source, Tally};
 

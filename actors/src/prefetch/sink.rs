@@ -1,4 +1,4 @@
-//! How the prefetch actor reaches blocks that are elsewhere. It must never say where elsewhere is.
+//! The interface through which the prefetch actor locates and fetches remote blocks.
 
 use std::fmt;
 

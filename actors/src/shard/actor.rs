@@ -1,6 +1,4 @@
-//! The actor: one message, one or two events, one answer.
-//!
-//! It must never wait for anything once it runs.
+//! The shard actor: turns each message into one or two events and one response. Once running, it must never wait.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
-//! The numbers of arenas, which of them are open, and what each may use of a shard: shared by all shards of a node.
+//! The arena registry, shared by all shards of a node: arena numbers, which arenas are open, and their per-shard quotas.
 //!
-//! A purge closes an arena for good before the shards are told, so that a writer who still holds the
-//! old domain can store nothing after the shards forgot it. It must never know whose arena it is.
+//! A purge closes an arena permanently before the shards are notified, so a writer that still holds the old domain cannot store
+//! anything after the shards have dropped it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

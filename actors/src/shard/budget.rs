@@ -1,7 +1,5 @@
-//! Arithmetic on a shard's limits: what an earlier life's readers leave of them, and how far above
-//! a watermark the shard is.
-//!
-//! Pure; it must never know what is stored.
+//! Arithmetic on a shard's limits: the budget left while readers hold pages from before a restart, and the excess over a
+//! watermark.
 
 use ultrakv_cache::{Budget, Usage};
 

@@ -1,7 +1,6 @@
-//! Pages on loan: to a reader until its last byte is dropped, to a writer until it commits.
+//! Guards for borrowed pages: a reader's lasts until its last byte is dropped, a writer's until it commits.
 //!
-//! Both are guards: whatever becomes of the task that holds them, the shard hears of it. They must
-//! never wait.
+//! The shard is notified whatever happens to the task that holds a guard. Guards must never wait.
 
 use std::sync::Arc;
 

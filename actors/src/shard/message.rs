@@ -1,7 +1,6 @@
-//! What a shard is asked, and what it hands out.
+//! The shard actor's requests and responses.
 //!
-//! Payload never travels in a message: a reader is lent pages, a writer is given pages to fill. It
-//! must never know how a question is answered.
+//! Messages never carry payloads: a reader gets a lease on pages, and a writer gets pages to fill.
 
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
-//! One shard's metrics: looked up at its start, moved forward once a tick.
+//! One shard's metrics, registered when it starts and updated on each tick.
 //!
-//! Differences are taken of what the pure shard counts anyway, so that a request costs nothing
-//! here. It must never be read to decide something.
+//! They are deltas of counters that the cache core keeps anyway, so they add no cost per request.
 
 use metrics::{Counter, Gauge, counter, gauge};
 

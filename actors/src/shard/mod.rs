@@ -1,11 +1,12 @@
-//! A shard at run time: the actor that drives one pure [`ultrakv_cache::Shard`] on one device.
+//! A shard at run time: the actor that drives one [`ultrakv_cache::Shard`] on one device.
 //!
 //! ```text
 //!   handle ──ask──► ShardMsg ──► ShardActor ──event──► cache::Shard
 //!     ▲                              │  ◄──effects──────────┘
 //!     └── lent pages ◄── claims ─────┴── discard, open, close ──► Device
 //! ```
-//! It must never wait, copy a payload, or decide what the cache decides.
+//!
+//! The actor must never wait or copy a payload, and leaves all caching decisions to the state machine.
 
 mod actor;
 mod arenas;

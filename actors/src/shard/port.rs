@@ -1,7 +1,6 @@
-//! What outlives a shard's lives: its gate, its device, and the way to its present life.
+//! The state that survives a shard's restarts: its admission gate, its device, and the address of its current incarnation.
 //!
-//! Handles and the eviction actor reach a shard through its port only; the supervisor's restarts
-//! put a new [`Life`] into it. It must never know what a request asks for.
+//! Handles and the eviction actor reach a shard only through its port. Each restart installs a new [`Life`] in it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};

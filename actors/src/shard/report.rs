@@ -1,6 +1,4 @@
-//! The figures of one shard, as statistics and tests read them.
-//!
-//! Plain values; it must never hold anything that lives.
+//! A snapshot of one shard's statistics.
 
 use std::ops::Deref;
 

@@ -1,7 +1,6 @@
-//! One life of a shard: its state machine, its arenas, and how effects are carried out.
+//! The state of one shard incarnation: its state machine, its arenas, and the execution of effects.
 //!
-//! Everything here happens between two messages, so no lock is held and nothing waits. It must
-//! never touch a payload.
+//! Everything here runs between two messages, so it holds no lock and never waits. It never touches a payload.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

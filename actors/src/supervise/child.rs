@@ -1,6 +1,4 @@
-//! How one child of a supervisor is started, as often as it must be.
-//!
-//! It must never know when: that is the supervisor's.
+//! The child specification: how a supervisor starts and restarts one child.
 
 use std::fmt;
 use std::sync::Arc;

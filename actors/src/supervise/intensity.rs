@@ -1,6 +1,4 @@
-//! How many restarts a supervisor accepts before it gives up: a pure sliding window.
-//!
-//! It must never know what is restarted; the time is an argument.
+//! Restart intensity: a sliding window that limits restarts before a supervisor gives up. Time is an argument.
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,7 @@
-//! Supervision: who starts whom, who restarts whom, and when to give up.
+//! Actor supervision.
 //!
-//! [`ChildSpec`] says how to start a child, `Supervisor` keeps children alive one for one within
-//! a [`RestartLimit`], `Tree` is what everybody else may see of it. This module must never know
-//! what its actors do.
+//! [`ChildSpec`] describes how to start a child, `Supervisor` restarts children one-for-one within a [`RestartLimit`], and `Tree`
+//! is the view for all other code.
 
 mod child;
 mod intensity;

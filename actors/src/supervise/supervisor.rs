@@ -1,11 +1,10 @@
-//! The one supervisor there is: one for one, within a limit, then it dies itself.
+//! The supervisor: restarts children one-for-one, and fails itself when they exceed the restart limit.
 //!
 //! ```text
-//!   child dies ──► within the limit ──► wait (0, 10, 20 ... ms) ──► start it again, new boot id
+//!   child dies ──► within the limit ──► wait (0, 10, 20 ... ms) ──► restart it with a new boot id
 //!              └─► limit exceeded  ──► this supervisor fails; ractor kills the other children;
-//!                                      its parent starts it again, or, at the root, the node ends
+//!                                      its parent restarts it, or, at the root, the node stops
 //! ```
-//! It must never know what its children do.
 
 use std::time::Duration;
 

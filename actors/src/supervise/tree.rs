@@ -1,7 +1,6 @@
-//! The supervision tree as operators see it: a table that supervisors write and anyone reads.
+//! The status of the supervision tree for operators: a table that supervisors write and any code can read.
 //!
-//! It must never be used to reach an actor; the chaos hooks below are the one exception, and they
-//! are compiled for tests only.
+//! It must not be used to reach an actor. The chaos hooks below are the one exception, and are compiled only for tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Blocks through the handle: stored, found, lent, dropped.
+//! Tests of storing, finding, leasing and removing blocks through the handle.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Budgets: in bytes, in tokens, and in the memory that the operating system counts.
+//! Tests of budgets: in bytes, in tokens, and in memory as the operating system measures it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

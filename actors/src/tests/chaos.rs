@@ -1,4 +1,4 @@
-//! Every actor of the tree dies under load, in every way there is.
+//! Tests in which every actor of the tree fails under load, in every supported way.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

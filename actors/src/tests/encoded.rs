@@ -1,4 +1,4 @@
-//! Encoded blocks in real shards: budgets count what is stored, and a shard's death in the middle costs misses only.
+//! Tests of encoded blocks in real shards: budgets count stored bytes, and a shard crash causes only misses.
 
 use ultrakv_cache::Codec;
 

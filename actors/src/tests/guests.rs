@@ -1,4 +1,4 @@
-//! Guests of shards: a shelf that keeps entries, and tells its tests what happens to it.
+//! Tests of shard extensions, using one that stores entries and reports its events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

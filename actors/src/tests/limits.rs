@@ -1,4 +1,4 @@
-//! Permits, deadlines, callers that leave, and requests to what is not running.
+//! Tests of permits, deadlines, cancelled callers, and requests to stopped actors.
 
 use std::task::Poll;
 

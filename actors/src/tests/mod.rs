@@ -1,4 +1,4 @@
-//! Tests of a whole node over the real state machine: what a rig of them shares.
+//! The fixture shared by tests that run a whole node on the real state machine.
 
 mod blocks;
 mod budgets;

@@ -1,4 +1,4 @@
-//! What an operator changes while the node runs: its limits, and the order in which blocks give way.
+//! Tests of changing a running node's limits and eviction policy.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

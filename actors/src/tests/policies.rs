@@ -1,4 +1,4 @@
-//! What operators are told of eviction through the handle: where a block is and how it stands, who goes next.
+//! Tests of eviction diagnostics through the handle: a block's location and status, and the next victims.
 
 use ultrakv_cache::PolicyKind;
 

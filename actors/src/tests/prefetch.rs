@@ -1,4 +1,4 @@
-//! Prefetching with real actors on two nodes; what stands in for the cluster is a sink that reads the other node's cache.
+//! Tests of prefetching with real actors on two nodes. A sink that reads the other node's cache replaces the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

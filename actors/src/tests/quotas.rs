@@ -1,4 +1,4 @@
-//! Quotas over all shards of a node, and over their lives.
+//! Tests of quotas across a node's shards and across shard restarts.
 
 use ultrakv_cache::{DomainPlace, EntryOwner, Quota};
 

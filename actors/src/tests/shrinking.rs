@@ -1,4 +1,4 @@
-//! Blocks that are made smaller so that others need not go, by real coders beside a real shard.
+//! Tests of shrinking blocks to avoid evictions, with real encoders and a real shard.
 
 use std::time::Duration;
 

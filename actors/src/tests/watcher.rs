@@ -1,4 +1,4 @@
-//! What a watcher is told is what the shards hold, over evictions, removals and a shard's death.
+//! Tests that a watcher's notifications match the shards' contents across evictions, removals and a shard crash.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
