@@ -1,4 +1,4 @@
-//! Measures the engine alone: load, time to first token computed and restored, decoding.
+//! Benchmarks the engine alone: load time, time to first token with a computed and a restored prefix, and decoding speed.
 //!
 //! `cargo run --release -p ultrakv-model --example speed [repetitions]`
 #![expect(

@@ -1,7 +1,5 @@
-//! Which files of a Hugging Face folder the engine reads, for whoever brings them there.
-//!
-//! Responsible for saying what is needed, and from the first of them whether the rest is worth it. Must
-//! never bring anything itself.
+//! Lists the files of a Hugging Face model that the engine needs, for the code that downloads them. The first files are checked
+//! to decide whether the rest is worth downloading.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,15 +1,14 @@
-//! One answer in the making: restore, prefill, then token by token.
+//! One generation: restore cached blocks, prefill, then decode token by token.
 //!
 //! ```text
 //! begin -> restore (maybe) -> prefill, prefill, ... Done -> step, step, ... finish
 //!                                \-- take_sealed at any time --/
 //! ```
 //!
-//! Whoever measures calls `read` instead of `prefill`, and is told what came of every token.
+//! For evaluation, call `read` instead of `prefill` to get the results for every token.
 //!
-//! Responsible for the order of these calls, for whole blocks, and for when an answer ends. Synchronous:
-//! every call computes on the engine's threads and returns. Callers may drop a generation between any
-//! two calls. Must never know where blocks go.
+//! This module enforces the call order, handles whole blocks, and decides when the output ends. It is synchronous: every call
+//! computes on the engine's threads and then returns. Callers may drop a generation between any two calls.
 
 mod error;
 

@@ -1,4 +1,4 @@
-//! What a loaded model is. Plain values; must never hold weights.
+//! Metadata of a loaded model, without its weights.
 
 use ultrakv_cache::BlockLayout;
 

@@ -1,23 +1,19 @@
-//! The embedded engine: a Llama-family decoder whose keys and values live in our blocks.
+//! The embedded inference engine: a Llama-family decoder whose KV cache is made of UltraKV blocks.
 //!
-//! Responsible for turning text into tokens, tokens into keys and values and logits, and logits into
-//! text. Keys and values enter and leave as whole blocks in the payload order of
-//! [`ultrakv_cache::BlockLayout`]. Must never know who stores a block, under which key, for which
-//! service, or what time it is.
+//! It turns text into tokens, tokens into keys, values and logits, and logits into text. Keys and values are imported and
+//! exported as whole blocks in the payload order of [`ultrakv_cache::BlockLayout`]. Storage, block keys, services and clocks are
+//! the caller's concern.
 //!
-//! # One summation order
+//! # Fixed summation order
+//! Every value of a row (a hidden state, key, value or logit) depends only on that row's token, its position, and the keys and
+//! values before it. The kernels add the products of an output in one fixed order with fused multiply-adds, whatever the batch
+//! size, thread count or instruction set (AVX-512, AVX2, NEON or none). A prefix therefore gives the same bits whether it is
+//! restored from blocks, recomputed in chunks or decoded token by token. A block filled during decoding is sealed as it is, since
+//! recomputing it would give the same bytes; the tests check this. The guaranteed error of a sealed block is 0.
 //!
-//! Every number of a row (a hidden state, a key, a value, a logit) is a function of that row's token,
-//! its position and the keys and values before it, and of nothing else. The kernels
-//! add the products of one output in one fixed order with fused multiply-adds, for
-//! one row as for sixty-four, on one thread as on eight, with AVX-512, AVX2, NEON or none of them.
-//! Therefore a prefix restored from blocks, recomputed in chunks or decoded token by token gives the
-//! same bits, and a block that decoding filled is sealed as it is: recomputing it would give the same
-//! bytes, which the tests check. The guaranteed error of a sealed block is 0.
-//!
-//! What this does not promise: equal bits on systems whose `sin`, `cos` or `pow` differ (they make the
-//! rotary angles), or between this engine and another one. A block restored on such a machine is still
-//! the block that was stored; only recomputing it there may differ in a last bit.
+//! Bits may differ between systems whose `sin`, `cos` or `pow` differ (they produce the RoPE angles), and between this engine and
+//! others. A block restored on such a system is still the block that was stored; only recomputing it there may differ in the last
+//! bit.
 //!
 //! ```no_run
 //! use ultrakv_model::{Engine, EngineOptions, ModelSource, PrefillStep, SamplingOptions};

@@ -1,6 +1,4 @@
-//! What a caller says: which model, how its blocks look, how to sample.
-//!
-//! Plain values with defaults. Must never read files or the environment.
+//! The caller's options, as plain values with defaults: the model, its block layout, and sampling.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
-//! From logits to a token: greedy, or drawn from the nucleus at a temperature.
+//! Token sampling: greedy, or nucleus sampling with a temperature.
 //!
-//! Responsible for being a pure function of logits, options and the count of earlier draws. Must never
-//! know what tokens mean; a [`Mask`] says which may come.
+//! The result is a pure function of the logits, the options and the number of earlier draws. A [`Mask`] restricts the allowed
+//! tokens.
 
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;

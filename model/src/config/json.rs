@@ -1,8 +1,7 @@
-//! `config.json` of a Hugging Face folder, read with suspicion.
+//! Parses and validates the untrusted `config.json` of a Hugging Face model.
 //!
-//! Responsible for naming the file and the field of everything that is missing, impossible or not
-//! supported. Understands both generations of rotary settings: `rope_theta` with `rope_scaling`, and the
-//! `rope_parameters` of Transformers 5. Must never read weights.
+//! Every missing, invalid or unsupported value is reported with its file and field. Both forms of RoPE settings are supported:
+//! `rope_theta` with `rope_scaling`, and the `rope_parameters` of Transformers 5.
 
 mod rope;
 

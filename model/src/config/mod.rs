@@ -1,7 +1,6 @@
-//! The shape of a decoder: dimensions, biases, windows, rotary embedding.
+//! The decoder's configuration: dimensions, biases, attention windows and rotary embedding.
 //!
-//! Responsible for turning `config.json` into a [`DecoderConfig`] whose every number has been bounded,
-//! so that the rest of the crate can compute with them. Must never read weights.
+//! It turns `config.json` into a [`DecoderConfig`] whose values are all range-checked, so the rest of the crate can rely on them.
 
 mod json;
 mod rope;

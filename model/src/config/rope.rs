@@ -1,7 +1,7 @@
-//! Rotary position embedding: the frequencies, scaled as checkpoints ask, and the turned angles.
+//! Rotary position embedding (RoPE): the frequencies, scaled as the checkpoint specifies, and the rotation angles.
 //!
-//! Computed in `f32` in the order in which Transformers computes them, because a last bit of a frequency
-//! grows with the position. Must never know about heads or layers.
+//! They are computed in `f32` and in the same order as in Transformers, because an error in a frequency's last bit grows with the
+//! position.
 
 use core::f32::consts::TAU;
 

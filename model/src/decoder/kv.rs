@@ -1,8 +1,7 @@
-//! The keys and values of one sequence, in blocks.
+//! The KV cache of one sequence, stored in blocks.
 //!
-//! Responsible for rounding, storing and giving back keys and values in exactly the payload order of a
-//! cache block, so that a block enters and leaves by one pass over its bytes. Grows by whole blocks.
-//! Must never know how keys are computed or where payloads go.
+//! Keys and values are rounded and stored in exactly the payload order of a cache block, so importing or exporting a block is one
+//! pass over its bytes. The cache grows by whole blocks.
 #![expect(
     clippy::indexing_slicing,
     reason = "offsets are computed from the geometry that the blocks were allocated with"

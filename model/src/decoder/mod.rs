@@ -1,8 +1,7 @@
-//! The decoder: hidden states of new rows from tokens and the keys and values before them.
+//! The forward pass of a Llama-family decoder: computes new tokens' hidden states from the preceding keys and values.
 //!
-//! Responsible for the graph of a Llama-family decoder (normalisation, rotary attention over grouped
-//! heads, gated MLP, tied or own head). Must never know about text, sampling, or whether a block was
-//! restored or computed.
+//! It covers normalization, grouped-query attention with RoPE, a gated MLP, and a tied or separate output head. Restored and
+//! computed blocks are treated alike.
 
 mod kv;
 mod ops;

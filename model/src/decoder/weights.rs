@@ -1,7 +1,4 @@
-//! Building a decoder: which tensors it needs, under which names, in which shapes.
-//!
-//! Responsible for asking a [`WeightSource`] for exactly the tensors that a configuration implies. Must
-//! never know where weights come from.
+//! Builds a decoder by requesting from a [`WeightSource`] exactly the tensor names and shapes that the configuration implies.
 
 use rayon::prelude::*;
 

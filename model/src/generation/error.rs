@@ -1,4 +1,4 @@
-//! What can be wrong with a request to generate, with blocks to restore, and while computing.
+//! Errors of generation: invalid requests, invalid blocks to restore, and failures during computation.
 
 use crate::options::SamplingOptions;
 use crate::text::TokenizeError;

@@ -1,9 +1,8 @@
-//! Attention of one query over keys and values that lie in blocks.
+//! Attention of one query over keys and values stored in blocks.
 //!
-//! Order of additions: scores are laned inner products over the head; the sum of exponentials is laned
-//! over the positions from the start of the query's span; values are added sequentially in the order of
-//! positions. Nothing depends on the size of a block, on positions after the query (there is no mask,
-//! they are never read), or on who filled a block.
+//! Summation order: scores are 16-lane inner products over the head; the sum of exponentials is 16-lane over the positions from
+//! the start of the query's span; values are added sequentially by position. The result does not depend on the block size, on
+//! positions after the query (they are never read, so there is no mask), or on how a block was filled.
 #![expect(
     clippy::indexing_slicing,
     reason = "blocks have the length that their geometry implies; positions are below the filled count"

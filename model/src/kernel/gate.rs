@@ -1,4 +1,4 @@
-//! The gate of the MLP: `silu(gate) * up`, one output from its own two inputs.
+//! The MLP's gate, `silu(gate) * up`, computed elementwise.
 
 use rayon::prelude::*;
 

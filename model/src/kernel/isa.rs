@@ -1,9 +1,7 @@
-//! Sixteen numbers at once, with the widest vector instructions of this machine.
+//! 16-lane SIMD vectors, with run-time dispatch to the widest instruction set that the CPU supports.
 //!
-//! Responsible for one small vector type per instruction set and for running a kernel with the right one.
-//! A kernel is written once, over [`Lanes`]; every implementation performs the same IEEE operations in
-//! the same order on each lane, so the choice changes speed and never a bit. Must never know what is
-//! computed. This is the only module of the crate with `unsafe`.
+//! A kernel is written once, over [`Lanes`]. Every implementation performs the same IEEE operations in the same order on each
+//! lane, so results are bit-identical. This is the crate's only module with `unsafe`.
 #![expect(
     unsafe_code,
     reason = "vector instructions may run only where they were detected; that is established here, once"

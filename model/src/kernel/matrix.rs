@@ -1,8 +1,7 @@
-//! Products of rows with a packed weight matrix.
+//! Multiplication of rows by a packed weight matrix.
 //!
-//! Order of additions: sequential over the inner dimension, from zero, by fused multiply-add, the bias
-//! (if any) last. One output has one accumulator, whatever the count of rows, so a row's outputs are
-//! the same bits in a product of one row and in a product of sixty-four.
+//! Summation order: sequential over the inner dimension, from zero, with fused multiply-add, and the bias (if any) last. Each
+//! output has one accumulator, so a row's outputs are bit-identical in a batch of 1 row and of 64.
 #![expect(
     clippy::indexing_slicing,
     reason = "panels and tiles are cut from buffers whose lengths are computed from the same dimensions"

@@ -1,15 +1,10 @@
-//! The arithmetic where the order of additions matters, each kernel with one order for every shape.
+//! Numeric kernels with a fixed summation order for every shape: multiplication by packed weights ([`matrix`]), attention over
+//! blocks ([`attention`]), the MLP's gate ([`gate`]), and shared elementary functions ([`math`]).
 //!
-//! Responsible for: products with packed weights ([`matrix`]), attention over blocks ([`attention`]),
-//! the gate of the MLP ([`gate`]), and the elementary functions they share ([`math`]). Must never know
-//! about layers, tokens' meaning, or which rows came from a cache.
-//!
-//! The law of this module: the value of an output is a function of its own inputs only. It may not
-//! depend on how many rows are computed together, how rows or columns are divided among threads, or
-//! which vector instructions the machine has. So every sum is either *sequential* (one accumulator per
-//! output, inputs in index order, fused multiply-add) or *sixteen-laned* (input `i` goes to lane
-//! `i % 16`, lanes are added as a fixed tree). `f32::mul_add` is correctly rounded everywhere, with or
-//! without the instruction, so the law holds across machines too.
+//! Invariant: an output depends only on its own inputs. It must not depend on the batch size, on how rows or columns are divided
+//! among threads, or on the CPU's vector instructions. Every sum is therefore either *sequential* (one accumulator per output,
+//! inputs in index order, fused multiply-add) or *16-lane* (input `i` goes to lane `i % 16`, and the lanes are added in a fixed
+//! tree). `f32::mul_add` is correctly rounded with or without hardware support, so this also holds across machines.
 
 pub(crate) mod attention;
 pub(crate) mod gate;

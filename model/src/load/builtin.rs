@@ -1,6 +1,5 @@
-//! The built-in model: five million parameters that `builtin/train.py` taught English byte by byte, inside the binary.
-//!
-//! Must never read a file.
+//! The built-in model, embedded in the binary: a byte-level model with five million parameters, trained on English text by
+//! `builtin/train.py`.
 
 use std::path::Path;
 

@@ -1,5 +1,4 @@
-//! Everything that can be wrong with a model before its first token, each named so that it can be
-//! mended: the file, the field or the tensor, and what to do.
+//! Model loading errors. Each names the file, field or tensor at fault, and what to do.
 
 use std::path::PathBuf;
 

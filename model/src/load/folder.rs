@@ -1,4 +1,4 @@
-//! A Hugging Face folder as a model.
+//! Loads a model from a Hugging Face directory.
 
 use std::path::Path;
 

@@ -1,6 +1,4 @@
-//! Getting a model: from a folder, out of the binary, or made from a seed.
-//!
-//! Responsible for weights and their digest. Must never compute with them.
+//! Loads a model's weights and computes their digest: from a directory, from the binary, or generated from a seed.
 
 mod builtin;
 mod error;

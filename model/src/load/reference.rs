@@ -1,8 +1,7 @@
-//! The reference model: a real decoder with random weights, made from a seed in well under a second.
+//! The reference model: a real decoder with random weights, generated from a seed in well under a second.
 //!
-//! Responsible for weights that are the same on every machine and for every count of threads, and scaled
-//! so that activations keep their size through the layers and logits are far from flat. Its text has no
-//! meaning. Must never read a file.
+//! The weights are the same on every machine and for any thread count. They are scaled so that activations keep their magnitude
+//! through the layers and logits are far from uniform. The model's output is meaningless.
 
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -1,8 +1,7 @@
-//! Weights in safetensors files: one file, or shards that an index names.
+//! Reads weights from a safetensors file, or from shards listed in an index.
 //!
-//! Responsible for checking everything that such files claim before a number of theirs is used: header,
-//! offsets, names, shapes, number formats, finiteness. The files are read, not mapped, because a mapped
-//! file that somebody truncates kills the process. Must never know what a tensor is for.
+//! Header, offsets, names, shapes, element types and finiteness are all validated before use. Files are read and not
+//! memory-mapped, because truncating a mapped file would kill the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};

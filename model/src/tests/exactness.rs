@@ -1,6 +1,6 @@
-//! The promise of the crate: a restored prefix and a computed one give the same bits.
+//! Tests that a restored prefix and a computed one give bit-identical results.
 //!
-//! Every comparison here is of bit patterns: the greatest difference of any logit is exactly 0.0.
+//! All comparisons are of bit patterns: the largest difference of any logit is exactly 0.0.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! How an answer begins, streams, stops and ends.
+//! Tests of starting, streaming, stopping and finishing a generation.
 
 use std::path::Path;
 

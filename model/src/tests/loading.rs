@@ -1,4 +1,4 @@
-//! Everything that can be wrong with a folder is an error that names it, and never a panic.
+//! Tests that every defect in a model directory causes an error that names it, and never a panic.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! The crate's promises, tested through its public door only.
+//! Tests of the crate through its public API only.
 
 mod exactness;
 mod generation;

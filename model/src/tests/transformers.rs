@@ -1,6 +1,6 @@
-//! The decoder, tokenizer and chat template against what Transformers answered.
+//! Tests of the decoder, tokenizer and chat template against recorded outputs of Transformers.
 //!
-//! The folders and their `expected.json` are made by `fixtures/make.py`.
+//! `fixtures/make.py` generates the model directories and their `expected.json`.
 
 use std::path::{Path, PathBuf};
 

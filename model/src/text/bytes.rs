@@ -1,8 +1,7 @@
-//! The tokens of the built-in and the reference model: one a byte, and two marks.
+//! The byte-level tokenizer of the built-in and reference models: one token per byte, and two special tokens.
 //!
-//! Responsible for keeping what they say valid and printable UTF-8: their logits promise no such
-//! thing, so the next byte is chosen only among those that continue a character or begin one that can
-//! still be completed.
+//! These models' logits do not guarantee valid, printable UTF-8. The next byte is therefore restricted to those that continue a
+//! character, or begin one that can still be completed.
 
 use crate::sampling::Mask;
 

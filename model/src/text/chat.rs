@@ -1,8 +1,7 @@
-//! Conversations as text: what the checkpoint's own chat template makes of messages.
+//! Renders chat messages with the checkpoint's own chat template.
 //!
-//! Renders with what Transformers offers to templates: `raise_exception`, `strftime_now`, an unescaped
-//! `tojson`, Python's methods of strings, lists and dictionaries, and the special tokens' texts. Must
-//! never read the clock: the time that a template asks for comes in with the options.
+//! Templates get the same facilities as in Transformers: `raise_exception`, `strftime_now`, an unescaped `tojson`, Python's
+//! string, list and dictionary methods, and the special tokens. The time comes from the options, not from a clock.
 
 use std::collections::BTreeMap;
 use std::path::Path;

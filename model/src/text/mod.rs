@@ -1,7 +1,5 @@
-//! Between text and tokens: tokenizers, streaming text, stop texts, chat templates.
-//!
-//! Responsible for the promise that everything emitted is valid UTF-8, piece by piece. Must never know
-//! about logits or blocks.
+//! Conversion between text and tokens: tokenizers, streaming, stop sequences and chat templates. Every emitted piece is valid
+//! UTF-8.
 
 pub(crate) mod bytes;
 mod chat;

@@ -1,4 +1,4 @@
-//! Stop texts: finding them across pieces, and holding back what might become one.
+//! Stop sequences: detects them across pieces, and holds back text that could be the start of one.
 
 /// Watches a text that arrives in pieces.
 #[derive(Debug, Default)]

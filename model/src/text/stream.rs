@@ -1,7 +1,4 @@
-//! Text that appears token by token.
-//!
-//! Responsible for emitting whole characters only: bytes of a character wait for the rest of it. Must
-//! never emit what a stop text cut off.
+//! Incremental detokenization. It emits only whole characters, and never text that a stop sequence cut off.
 
 use super::stop::StopFilter;
 use super::tokenizer::{Text, TokenizeError};

@@ -1,4 +1,4 @@
-//! A model's tokens: of the reference model, or of a Hugging Face `tokenizer.json`.
+//! A model's tokenizer: the byte-level one, or one from a Hugging Face `tokenizer.json`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
