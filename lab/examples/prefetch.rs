@@ -1,4 +1,5 @@
-//! Prints what prefetching is worth on generated traces: `cargo run --release -p ultrakv-lab --example prefetch [SEED [REQUESTS]]`.
+//! Prints the benefit of prefetching on generated traces:
+//! `cargo run --release -p ultrakv-lab --example prefetch [SEED [REQUESTS]]`.
 #![expect(clippy::print_stdout, reason = "a tool for a terminal")]
 
 use comfy_table::Table;

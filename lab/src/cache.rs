@@ -1,4 +1,4 @@
-//! Responsible for forests and policies under a capacity, driven as shards drive them. It must never know what comes next.
+//! A simulated cache: prefix forests and policies with a capacity limit, driven as shards drive them.
 
 use clap::ValueEnum;
 use ultrakv_cache::policy::{price, victim_sparing};

@@ -1,20 +1,21 @@
-//! The codec lab: what each rung of the ladder costs attention, saves in bytes, and takes in time, on keys and values made from a
-//! seed, read from files, or computed by a real model from a text; and how much worse that model then predicts the rest of the text.
+//! The codec lab: measures each codec's attention error, compression ratio and speed. The keys and values are synthetic, read
+//! from files, or computed by a real model from a text. With a model, it also measures how much worse the rest of the text is
+//! predicted.
 //!
 //! # Map
-//! | Module | Responsible for |
+//! | Module | Contents |
 //! |---|---|
 //! | [`profile`] | synthetic keys, values and queries with published statistics |
 //! | [`dump`] | keys, values and queries from files |
 //! | [`text`], [`reading`] | a text, and its keys, values and queries as a real model computes them |
-//! | [`attention`] | attention of one head, and how far two answers lie apart |
-//! | [`blocks`] | a sample as the blocks that a cache would hold |
-//! | [`quality`] | every rung on a sample: error and ratio |
-//! | [`likelihood`] | how much worse a text is predicted |
-//! | [`speed`] | every rung on a sample: bytes a second, beside memcpy |
-//! | [`contracts`] | whether the check at encode time tells the error on queries that it never saw |
-//! | [`report`], [`picture`] | the figures as tables, as JSON and as a picture |
-//! | [`run`](mod@run) | the command line's part: what is asked for, done in order |
+//! | [`attention`] | single-head attention, and the distance between two outputs |
+//! | [`blocks`] | conversion between a sample and cache blocks |
+//! | [`quality`] | each codec's error and ratio on a sample |
+//! | [`likelihood`] | the loss in prediction quality on a text |
+//! | [`speed`] | each codec's throughput, compared with memcpy |
+//! | [`contracts`] | whether the check at encode time predicts the error on held-out queries |
+//! | [`report`], [`picture`] | the results as tables, JSON and a chart |
+//! | [`run`](mod@run) | the `lab codecs` command |
 
 pub mod attention;
 pub mod blocks;

@@ -1,7 +1,6 @@
-//! Responsible for the command line's part of the lab: what is asked for, read, done, and told as asked. It must never print or
-//! exit: that is for whoever owns the terminal.
+//! The `lab replay` and `lab generate` commands. Printing and exiting are left to the caller.
 //!
-//! The codec lab's part is [`crate::codecs::run`](mod@crate::codecs::run).
+//! The codec lab's command is [`crate::codecs::run`](mod@crate::codecs::run).
 
 mod generate;
 mod replay;

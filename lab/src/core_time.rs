@@ -1,5 +1,4 @@
-//! Responsible for the time that a thread has spent on its core: a busy machine that lets it wait slows no figure down. It must never
-//! know what is measured.
+//! Thread CPU time, which excludes time spent waiting on a busy machine.
 
 use rustix::time::{ClockId, clock_gettime};
 

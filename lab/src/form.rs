@@ -1,4 +1,4 @@
-//! Responsible for the names of the forms in which figures are printed and drawn. It must never know a figure.
+//! The output format options for results and charts.
 
 use std::path::PathBuf;
 

@@ -1,11 +1,10 @@
-//! Responsible for traces made from a seed: which sessions come when, and what their prompts share. It must never know how
-//! a policy works, nor be fitted to one.
+//! The seeded trace generator: when sessions arrive, and what their prompts share. It must not be tuned to any policy.
 //!
 //! # Source
-//! Kinds and their numbers follow what has been published of production traffic: "KVCache in the wild", ATC 2025 (reuse by
-//! category, skewed templates), the Mooncake traces (think times near two minutes, a third of requests continued, more of
-//! later turns), "Continuum", 2025 (tool times of agents). Each seed draws its own numbers around those, so that no two
-//! traces of a mix have the same shape.
+//! The traffic kinds and their parameters follow published production data: "KVCache in the wild", ATC 2025 (reuse by category,
+//! skewed templates), the Mooncake traces (think times near two minutes; a third of requests are continued, and more in later
+//! turns), and "Continuum", 2025 (tool times of agents). Each seed draws its own parameters around these, so no two traces of a
+//! mix have the same shape.
 
 mod chance;
 mod session;

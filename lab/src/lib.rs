@@ -1,22 +1,21 @@
-//! The lab of UltraKV: what would each policy have kept, on this trace, with that much room? And what would each rung of the
-//! codec ladder cost and save, on these numbers?
+//! Offline evaluation for UltraKV: replays traces through eviction policies at given capacities, and measures what each codec
+//! costs and saves.
 //!
-//! It drives the forest, the policies and the codecs that a shard drives, through the calls that a shard makes; there is no
-//! second implementation of anything.
+//! It drives the shard's own forest, policies and codecs through the calls that a shard makes; nothing is reimplemented.
 //!
 //! # Map
-//! | Module | Responsible for |
+//! | Module | Contents |
 //! |---|---|
-//! | [`trace`] | requests as chains of blocks, and the formats they are read from |
-//! | [`generate`] | traces made from a seed: chats, agents, templates, documents, phases, scans |
-//! | [`cache`] | one forest and one policy under a capacity, fed request by request |
-//! | [`optimum`] | what a policy that knows the future keeps |
-//! | [`prefetch`] | a node with little room and its neighbours: what fetching ahead is worth |
-//! | [`replay`] | every policy at every capacity, and what that saved |
-//! | [`command`] | the command line's part: a trace replayed, a trace made |
-//! | [`form`] | table or JSON |
-//! | [`report`] | the figures as a table, as JSON and as a picture |
-//! | [`codecs`] | keys and values, made from a seed, read from files or a real model's, and every rung on them: error, ratio, speed |
+//! | [`trace`] | requests as chains of blocks, and the trace file formats |
+//! | [`generate`] | seeded traces: chats, agents, templates, documents, phases, scans |
+//! | [`cache`] | a forest and a policy with a capacity limit, fed one request at a time |
+//! | [`optimum`] | the offline optimum |
+//! | [`prefetch`] | a simulation of prefetching on a small node with peers |
+//! | [`replay`] | every policy at every capacity, and the savings |
+//! | [`command`] | the commands that replay and generate traces |
+//! | [`form`] | output formats: table or JSON |
+//! | [`report`] | the results as a table, JSON and a chart |
+//! | [`codecs`] | each codec's error, ratio and speed on synthetic, dumped or model-computed keys and values |
 
 pub mod cache;
 pub mod codecs;

@@ -1,10 +1,9 @@
-//! Responsible for the most that any policy could have saved: the one that knows what comes. It must never be offered as a
-//! policy.
+//! The offline optimum: an upper bound for any policy, computed with knowledge of future requests.
 //!
 //! # Source
-//! Belady, "A study of replacement algorithms for a virtual-storage computer", 1966, for blocks of one size, with bypass. A
-//! block is never used later than its descendants, so the block used farthest from now is a leaf, and the rule that only
-//! leaves go costs nothing.
+//! Belady, "A study of replacement algorithms for a virtual-storage computer", 1966, for blocks of equal size, with bypass. A
+//! block's next use is never later than its descendants', so the block with the farthest next use is a leaf, and evicting only
+//! leaves costs nothing.
 
 use std::collections::BTreeSet;
 

@@ -1,12 +1,10 @@
-//! Responsible for one trace on one node whose memory is small and whose neighbours hold everything else, with prefetching
-//! and without: where requests find their blocks, how long they wait, and what came for nothing. It must never decide what is
-//! fetched; that is the cache's prefetcher.
+//! Simulates a trace, with and without the cache's prefetcher, on a small node whose peers hold all other blocks. It reports
+//! where requests find their blocks, how long they wait, and how much was fetched in vain.
 //!
 //! # Model
-//! A request comes, waits its turn for a time that is the same for all, and then asks for its chain. Blocks come from the
-//! neighbours over one link, in the order in which they were asked for, so what is fetched ahead delays what is asked for
-//! behind it. A request waits until its last block from elsewhere is here and the rest is computed. Everything that was ever
-//! computed is held by some neighbour.
+//! A request arrives, queues for a fixed time, and then reads its chain. Remote blocks arrive over one FIFO link, so prefetches
+//! delay the demand fetches behind them. A request waits until its last remote block has arrived and the rest is computed. Every
+//! block ever computed is held by some peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 

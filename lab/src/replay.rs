@@ -1,4 +1,4 @@
-//! Responsible for every policy at every capacity on one trace. It must never know how figures are shown.
+//! Replays one trace with every policy at every capacity.
 
 use std::str::FromStr;
 

@@ -1,5 +1,4 @@
-//! Responsible for figures in three forms: a table for people, JSON for programs, a picture for the book. It must never
-//! compute a figure.
+//! Formats replay results as a table, JSON or an SVG chart.
 
 use comfy_table::{CellAlignment, Table as Grid, presets};
 use plotters::prelude::*;

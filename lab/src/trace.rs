@@ -1,4 +1,4 @@
-//! Responsible for requests as chains of blocks. It must never know how they are kept.
+//! Traces: requests as chains of blocks.
 
 mod read;
 mod write;

@@ -1,6 +1,8 @@
-//! Puts small blocks of every kind through the exact rungs, and larger ones through every rung, for as many cases as asked:
-//! `ultrakv-codec-fuzz CASES SEED`. Exact rungs must give back every bit, lossy ones keep the bound that they state, damaged payloads be
-//! errors or numbers, and all instruction sets agree. The last line is JSON. `tests/show/codec-fuzz` judges it.
+//! The codec fuzzer: `ultrakv-codec-fuzz CASES SEED`. It runs small blocks of every kind through the lossless codecs, and larger
+//! ones through all codecs.
+//!
+//! Lossless codecs must round-trip every bit, lossy ones must stay within their stated bound, corrupt payloads must yield an
+//! error or values, and all instruction sets must agree. The last output line is JSON, which `tests/show/codec-fuzz` checks.
 
 #![expect(
     clippy::print_stdout,

@@ -1,4 +1,4 @@
-//! Responsible for attention of one head, and for how far two answers lie apart. It must never know codecs.
+//! Single-head attention, and distance measures between two attention outputs.
 #![expect(
     clippy::as_conversions,
     reason = "counts, far below 2^52, become numbers"

@@ -1,5 +1,4 @@
-//! Responsible for a sample as the blocks that a cache would hold, and blocks as arrays again. It must never know what is
-//! measured on them.
+//! Converts a sample to cache blocks, and blocks back to arrays.
 #![expect(
     clippy::as_conversions,
     reason = "byte counts, far below 2^52, become ratios"

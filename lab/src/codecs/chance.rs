@@ -1,4 +1,4 @@
-//! Responsible for random numbers from a seed: bells, log-normal numbers, directions. It must never know what they stand for.
+//! Seeded random values: normal, log-normal, and directions.
 
 use std::f32::consts::TAU;
 

@@ -1,5 +1,5 @@
-//! Responsible for the proof that a contract holds: blocks are chosen by what seeded probes say of each alone, and the error is then
-//! measured over the whole sequence with queries that the probes never saw. It must never know how a rung is chosen.
+//! Validates quality contracts. Each block's codec is chosen from seeded probes of that block alone, and the error is then
+//! measured over the whole sequence with held-out queries.
 #![expect(clippy::as_conversions, reason = "counts of blocks become seeds")]
 
 use std::collections::BTreeMap;

@@ -1,9 +1,9 @@
-//! Responsible for keys, values and queries from a file, so that real ones can be measured. It must never know what is measured.
+//! Reads keys, values and queries from files, so that real tensors can be measured.
 //!
 //! # Shape
-//! One safetensors-like file would bring a parser; three raw ones need none. A folder with `keys.bin`, `values.bin` and `queries.bin`: `f32`
-//! little-endian, `[head][token][dim]`, `[head][token][dim]` and `[head][query][dim]`, rotary positions applied; and
-//! `shape.json`: `{"heads": 8, "tokens": 2048, "dims": 128, "queries": 256}`.
+//! The files are raw, so they need no parser. A directory holds `keys.bin` and `values.bin` (`[head][token][dim]`) and
+//! `queries.bin` (`[head][query][dim]`), all little-endian `f32` with RoPE applied, and `shape.json`:
+//! `{"heads": 8, "tokens": 2048, "dims": 128, "queries": 256}`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Responsible for why the codec lab measured nothing. It must never know what is measured.
+//! Errors of the codec lab.
 
 use std::path::PathBuf;
 

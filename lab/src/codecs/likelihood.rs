@@ -1,8 +1,7 @@
-//! Responsible for how much worse a text is predicted by one row of logits than by another. It must never know where logits come
-//! from.
+//! Compares two rows of logits by how well they predict a text.
 //!
 //! # Source
-//! Share of flipped tokens beside the likelihood, because two errors can cancel out in the latter: Dutta and others, Accuracy is not all
+//! The share of flipped tokens is reported with the likelihood, in which errors can cancel out: Dutta et al., Accuracy is not all
 //! you need (arXiv 2407.09141).
 
 use serde::Serialize;

@@ -1,5 +1,5 @@
-//! Responsible for the picture of the ladder: error of the attention output against stored bits a number, a line a sample, and below it
-//! what a text costs a model, where one read it. It must never measure.
+//! The codec chart: attention output error against stored bits per value, one line per sample. If a model was used, a second
+//! panel shows the increase in its loss.
 
 use plotters::coord::Shift;
 use plotters::prelude::*;

@@ -1,9 +1,8 @@
-//! Responsible for synthetic keys, values and queries with the statistics that published work reports of real ones. It must
-//! never know codecs.
+//! Synthetic keys, values and queries with the statistics that published work reports for real ones.
 //!
-//! A random network is too easy: its keys are bells without outlier channels and its attention is flat, so naive codes look
-//! fine. So keys have a low-rank part that changes slowly from token to token, channel scales, channel means, and under
-//! two of the three profiles a few channels with large means, mixed by rotary positions as real ones are.
+//! A random network is too easy: its keys are Gaussian without outlier channels and its attention is flat, so naive quantization
+//! looks fine. Keys here have a low-rank part that changes slowly between tokens, channel scales and channel means. Two of the
+//! three profiles add a few channels with large means. RoPE mixes the channels, as in real keys.
 //!
 //! # Source
 //! Outlier channels of keys, none of values: KIVI (arXiv 2402.02750). Consistent channels before rotary positions: KVQuant

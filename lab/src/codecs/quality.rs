@@ -1,5 +1,4 @@
-//! Responsible for what a rung costs and saves on a sample: bytes, and the distance of attention's answers. It must never know
-//! time.
+//! Measures a codec's stored size and attention error on a sample.
 #![expect(
     clippy::as_conversions,
     reason = "counts of heads, far below 2^52, and shares of them"

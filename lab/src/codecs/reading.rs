@@ -1,8 +1,8 @@
-//! Responsible for a text as a real model reads it: the blocks of its first half, the queries that the second half asks of them, and how
-//! well that half is predicted once the blocks were stored and came back. It must never know codecs.
+//! Runs a real model on a text. It yields the blocks of the first half, the queries of the second half, and how well the second
+//! half is predicted after the blocks are encoded and decoded.
 //!
-//! Blocks are those that a node stores: cut by the engine, of all layers, in the layout that it names its keys with; and they come back
-//! into the engine as a node restores a prefix.
+//! The blocks are the same as a node stores: the engine cuts them, with all layers and in the layout that its keys are derived
+//! from. They are restored into the engine as a node restores a prefix.
 
 use serde::Serialize;
 use thiserror::Error;

@@ -1,4 +1,4 @@
-//! Responsible for the lab's figures as one value, as tables for people and as JSON for programs. It must never measure.
+//! The codec lab's results, and their output as tables or JSON.
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use serde::Serialize;

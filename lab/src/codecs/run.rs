@@ -1,5 +1,4 @@
-//! Responsible for the command line's part of the codec lab: what is asked for, done in order, told as asked. It must never print
-//! or exit: that is for whoever owns the terminal.
+//! The `lab codecs` command: its arguments and the sequence of measurements. Printing and exiting are left to the caller.
 
 use std::fs;
 use std::path::PathBuf;

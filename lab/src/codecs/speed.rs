@@ -1,7 +1,7 @@
-//! Responsible for how fast rungs encode and decode on one core, beside memcpy in the same run. It must never know quality.
+//! Measures each codec's single-core encode and decode throughput, against memcpy in the same run.
 //!
-//! Time is what the thread spent on its core, so that a busy machine, which lets it wait, does not slow the figures down; the rounds of all
-//! rungs take turns, and medians are told.
+//! It uses thread CPU time, so other load on the machine does not lower the results. The codecs' rounds are interleaved, and
+//! medians are reported.
 #![expect(clippy::as_conversions, reason = "bytes, far below 2^52, become rates")]
 
 use std::hint::black_box;

@@ -1,4 +1,4 @@
-//! Responsible for the text that a model reads: a file, or the one that is here. It must never know tokens.
+//! The text that a model reads: from a file, or the built-in one.
 
 use std::borrow::Cow;
 use std::fs::File;

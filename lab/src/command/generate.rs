@@ -1,4 +1,4 @@
-//! Responsible for making a trace as the command line asks. It must never know what is in it.
+//! The `lab generate` command.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};

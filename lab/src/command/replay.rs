@@ -1,5 +1,5 @@
-//! Responsible for replaying a trace as the command line asks. It must never guess a trace's format from its numbers: ours says
-//! what it is in its first line.
+//! The `lab replay` command. It never infers a trace's format from its values; UltraKV's format declares itself in its first
+//! line.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};

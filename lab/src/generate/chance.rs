@@ -1,4 +1,4 @@
-//! Responsible for numbers drawn from a seed. It must never know what they decide.
+//! Seeded random numbers for the trace generator.
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -1,5 +1,4 @@
-//! Responsible for one session: what it asks, and when and whether it goes on. It must never know of other sessions, except
-//! for what all share.
+//! One generated session: its requests, and whether and when it continues.
 
 use crate::generate::chance::{Chance, millis, zipf};
 use crate::replay::whole;

@@ -1,10 +1,9 @@
-//! Responsible for traces as text: Mooncake's JSON lines, libCacheSim's CSV, and our own JSON lines. It must never guess a
-//! format from contents.
+//! Trace parsers for Mooncake's JSON lines, libCacheSim's CSV and UltraKV's JSON lines. The caller specifies the format.
 //!
 //! # Source
-//! Mooncake: "Mooncake: Trading more storage for less computation", FAST 2025, folder `FAST25-release/traces` of its
-//! repository. libCacheSim: its documentation of CSV traces with a header. Ours is Mooncake's with a first line that says
-//! how many tokens a block has, so that nothing has to be assumed.
+//! Mooncake: "Mooncake: Trading more storage for less computation", FAST 2025, directory `FAST25-release/traces` of its
+//! repository. libCacheSim: its documentation of CSV traces with a header. UltraKV's format is Mooncake's with a first line that
+//! gives the tokens per block, so that nothing has to be assumed.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead};

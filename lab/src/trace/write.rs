@@ -1,4 +1,4 @@
-//! Responsible for a trace as text in our own format. It must never lose what reading it back needs.
+//! Writes a trace in UltraKV's format, with everything needed to read it back.
 
 use std::io::{self, Write};
 
