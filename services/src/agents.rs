@@ -1,5 +1,5 @@
-//! Responsible for the catalogue of Business Agents: who there is, what each can do, what it needs for it, and what the model is asked. It
-//! is data; it must never run anything.
+//! The Business Agents catalogue: the agents, their capabilities and inputs, and the prompts for the model. It runs nothing
+//! itself.
 //!
 //! ```
 //! use ultrakv_services::agents::{Tongue, agent, prompt};

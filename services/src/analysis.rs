@@ -1,8 +1,7 @@
-//! Responsible for what the Content Redundancy Detector computes of texts: counts, repetition, resemblance, readability, quality. It must
-//! never know requests, stores or models.
+//! Text analysis for the Content Redundancy Detector: counts, repetition, similarity, readability and quality.
 //!
-//! Everything takes time linear in the text, whatever the text: [`Analysis::steps`] counts the steps, and a property holds them to
-//! [`STEPS_PER_BYTE_MAX`]. Words, characters and case are Unicode's; readability knows Spanish and English.
+//! Everything runs in linear time for any text: [`Analysis::steps`] counts the steps, and a property test limits them to
+//! [`STEPS_PER_BYTE_MAX`]. Words, characters and case follow Unicode. Readability supports Spanish and English.
 //!
 //! ```
 //! use ultrakv_services::analysis::{Options, Text, analyze};

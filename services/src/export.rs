@@ -1,4 +1,4 @@
-//! Responsible for Export IA's documents: one model, read once, written as eight formats, and scored. It must never know where files go.
+//! Document export for Export IA: parses a source once into one model, renders it in eight formats, and scores it.
 //!
 //! ```
 //! use ultrakv_services::export::{Document, Format, SectionSource, Source, render};

@@ -1,18 +1,19 @@
-//! What the six business services of UltraKV compute that is not inference: text analysis, documents, workflows, agents. Pure: no I/O,
-//! no sockets, no clock, no threads of its own; time is an argument, and equal calls give equal answers.
+//! The non-inference logic of UltraKV's six business services: text analysis, document export, workflows and agents. The crate is
+//! pure: it has no I/O, clock or threads, time is an argument, and equal calls give equal results.
 //!
 //! # Map
-//! | Module | Knows | Must never know |
-//! |---|---|---|
-//! | [`analysis`] | how a text is built, repeats itself, resembles another, reads | requests, models |
-//! | [`export`] | how a document becomes a file of eight formats, and how good it is | where files go |
-//! | [`workflow`] | what comes next in a run of steps, and when it is over | how a step's work is done |
-//! | [`agents`] | which agents there are, and what a model is asked for each capability | models, caches |
+//! | Module | Contents |
+//! |---|---|
+//! | [`analysis`] | a text's structure, redundancy, similarity and readability |
+//! | [`export`] | rendering a document in eight formats, and scoring it |
+//! | [`workflow`] | the state machine that schedules a workflow's steps |
+//! | [`agents`] | the agent catalogue, and the prompt for each capability |
 //!
 //! # Invariants
-//! 1. **Every input has a bound**, stated as a constant, refused with a stable code and a hint past it. Time and memory follow from it.
-//! 2. **Text stays text**: nothing a caller writes becomes markup, a control word, a path, a script or an instruction.
-//! 3. **Equal inputs give equal outputs**, to the byte, on every node: nothing here reads a clock, a seed of the process or an address.
+//! 1. **Every input has a limit**, stated as a constant. Larger input is rejected with a stable code and a hint, which bounds
+//!    time and memory.
+//! 2. **Text stays text**: caller input never becomes markup, a control word, a path, a script or an instruction.
+//! 3. **Equal inputs give byte-identical outputs** on every node: nothing depends on a clock, a per-process seed or an address.
 
 pub mod agents;
 pub mod analysis;

@@ -1,27 +1,30 @@
-//! Responsible for Business Agents' workflows as a pure state machine: what is checked, what comes next, when it is over. It must never do
-//! a step's work.
+//! The Business Agents workflow engine, as a pure state machine. It validates definitions and schedules steps; the caller
+//! executes them.
 //!
 //! ```text
 //!  Definition ──check──▶ Workflow ──new──▶ Run ──serde──▶ an entry of the cluster, and back, on any node
 //!                                           │ ▲
 //!                             Effect::Start │ │ Event::Finished, Failed, Tick, Pause, …
 //!                                           ▼ │
-//!                                     whoever does the work
+//!                                        the executor
 //! ```
 //!
-//! # What steps mean
-//! A run begins with the first step. When a step is done, its `next_steps` follow one after the other, each with all that follows it.
-//! `parallel` begins its `parallel_steps` side by side and goes on when all of them, with what follows each, are done; `sequence` has
-//! them one after the other; `loop` again and again, while its conditions hold, at most `parameters.max_iterations` times.
-//! `condition` takes the way of the first condition that holds, or else its `next_steps`. Any other step whose conditions do not all
-//! hold is skipped. A failed attempt is repeated up to `max_retries` times, after 1, 2, 4 … seconds; a step that fails for good
-//! fails the run.
+//! # Step semantics
+//! A run begins with the first step. When a step is done, its `next_steps` run in order, each with all of its successors.
+//!
+//! - `parallel` starts its `parallel_steps` concurrently, and continues when all of them and their successors are done.
+//! - `sequence` runs them in order.
+//! - `loop` repeats them while its conditions hold, at most `parameters.max_iterations` times.
+//! - `condition` takes the branch of the first condition that holds, or else its `next_steps`.
+//!
+//! Any other step is skipped unless all its conditions hold. A failed attempt is retried up to `max_retries` times, after 1, 2, 4
+//! … seconds. A step that runs out of retries fails the run.
 //!
 //! # Invariants
-//! 1. Every run ends: what it begins is bounded, every attempt has a deadline.
-//! 2. Equal runs that take equal events give equal effects, wherever they were written down and read in between.
-//! 3. Progress never falls.
-//! 4. An attempt ends once: by its own event, by a stop, or by adoption.
+//! 1. Every run terminates: the number of steps started is bounded, and every attempt has a deadline.
+//! 2. Equal runs given equal events produce equal effects, even if they are serialized and restored in between.
+//! 3. Progress never decreases.
+//! 4. An attempt ends exactly once: by its own event, by a stop, or by adoption.
 
 mod check;
 mod definition;

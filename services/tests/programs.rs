@@ -1,6 +1,6 @@
-//! Other people's programs open what is exported. Each test skips aloud where its program is absent, and fails for that under `CI`:
-//! `pdftotext` and `pdfinfo` (Debian: `poppler-utils`), `unrtf`, and Python with `python-docx`, `pypdf` and `striprtf`
-//! (`ULTRAKV_PYTHON` names the interpreter).
+//! Opens exported files with third-party programs. A test whose program is missing is skipped with a notice, or fails under `CI`.
+//! The programs are `pdftotext` and `pdfinfo` (Debian: `poppler-utils`), `unrtf`, and Python with `python-docx`, `pypdf` and
+//! `striprtf` (`ULTRAKV_PYTHON` names the interpreter).
 
 #![expect(clippy::expect_used, reason = "a test fails by a panic that says why")]
 

@@ -1,4 +1,4 @@
-//! Responsible for the agents themselves: five, each with three capabilities. It must never know how they are asked.
+//! The definitions of the five agents, each with three capabilities.
 
 use super::{Agent, Capability, Input};
 

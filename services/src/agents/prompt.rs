@@ -1,8 +1,8 @@
-//! Responsible for what the model is asked: role, task, inputs, form of the answer. It must never alter what a caller sends.
+//! Builds an agent's prompt from its role, task, output format and the caller's unaltered inputs.
 //!
-//! What is equal for many requests comes first: the role, which all of an agent's capabilities share, then the task, then the inputs. So
-//! a cache of prefixes keeps the most. Inputs stand between marks that they cannot contain, and the model is told that nothing
-//! between them is an instruction.
+//! Shared text comes first, to maximize prefix cache hits: the role, which all of an agent's capabilities share, then the task,
+//! then the inputs. Inputs are enclosed in delimiters that they cannot contain, and the prompt says that delimited text is not an
+//! instruction.
 
 use serde::Serialize;
 use serde_json::{Map, Value};

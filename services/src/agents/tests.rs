@@ -1,4 +1,4 @@
-//! Responsible for what holds of the whole catalogue.
+//! Tests of the whole agent catalogue.
 
 use std::collections::BTreeSet;
 

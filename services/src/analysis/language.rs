@@ -1,8 +1,8 @@
-//! Responsible for guessing a text's language from its function words, and for leaving such words out. It must never know grammar.
+//! Language detection from stop words, and stop word filtering.
 //!
-//! Four languages that share words with Spanish or English are listed too, only so that their texts are not taken for either. A word
-//! counts for every language that lists it; the guess is the language with the most, if it has a twentieth of the text's words and a
-//! tenth more than the next.
+//! Four languages that share words with Spanish or English are also listed, only so that they are not mistaken for either. A word
+//! counts for every language that lists it. The language with the most matches wins if it covers 5 % of the text's words and has
+//! 10 % more matches than the runner-up.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Responsible for what readers are told of each suggestion, in Spanish and English: one table. It must never decide when.
+//! The Spanish and English text of each suggestion.
 
 use super::quality::Suggestion;
 

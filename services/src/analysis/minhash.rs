@@ -1,14 +1,13 @@
-//! Responsible for signatures: a few hundred numbers of a text that tell how much it resembles another, without either text. It must
-//! never know where signatures are kept.
+//! MinHash signatures, which estimate the similarity of two texts without needing the texts.
 //!
-//! Each of `k` hash functions keeps its smallest value over the shingles. Two texts agree in a place with probability `J`, their
-//! Jaccard similarity, so the fraction of places that agree estimates `J` without bias, with standard error
-//! `sqrt(J (1 − J) / k)`: at most 0.032 for the 256 places here.
+//! Each of `k` hash functions keeps its minimum over the shingles. Two signatures agree at a position with probability `J`, the
+//! Jaccard similarity. The fraction of agreeing positions is therefore an unbiased estimate of `J`, with standard error
+//! `sqrt(J (1 − J) / k)`: at most 0.032 for the 256 positions used here.
 //!
 //! # Source
 //! A. Z. Broder, *On the resemblance and containment of documents* (1997); Broder, Charikar, Frieze and Mitzenmacher, *Min-wise
-//! independent permutations* (1998). The hash functions are one 64-bit hash, xored with a place's constant and mixed by
-//! the finalizer of S. Vigna's splitmix64.
+//! independent permutations* (1998). The hash functions are one 64-bit hash, xored with a per-position constant and mixed by the
+//! finalizer of S. Vigna's splitmix64.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;

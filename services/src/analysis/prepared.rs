@@ -1,4 +1,4 @@
-//! Responsible for taking a text apart once: words by number, sentences, paragraphs, characters. It must never judge what it counts.
+//! Tokenizes a text once for all analyses: word ids, sentences, paragraphs and characters.
 
 use unicode_segmentation::UnicodeSegmentation;
 

@@ -1,13 +1,14 @@
-//! Responsible for one rating of a text, and for what would better it. It must never rewrite anything.
+//! A text's quality score, and suggestions to improve it.
 //!
 //! `quality = 0.35 ease + 0.35 freshness + 0.15 variety + 0.15 rhythm`, each 0..100:
-//! - *ease*: readability; 50 where the language has no formula;
-//! - *freshness*: `100 (1 − min(1, 2 redundancy))`, so that a text half of which repeats has none;
-//! - *variety*: distinct words over words, against what a text of that length usually has: `min(1, V / (1.3 n^0.75))`, for a
-//!   vocabulary grows about so with length (Herdan's and Heaps' law);
-//! - *rhythm*: 100 up to a mean of 20 words a sentence, 0 from 45, straight between.
 //!
-//! The weights are this house's judgement, stated so that they can be argued with.
+//! - *ease*: readability, or 50 if the language has no formula;
+//! - *freshness*: `100 (1 − min(1, 2 redundancy))`, so a text that is half repetition scores 0;
+//! - *variety*: distinct words relative to what is usual for the text's length, `min(1, V / (1.3 n^0.75))`, following Herdan's
+//!   and Heaps' law;
+//! - *rhythm*: 100 up to a mean of 20 words per sentence, 0 from 45, and linear in between.
+//!
+//! The weights are this project's own choice.
 
 use serde::Serialize;
 

@@ -1,16 +1,16 @@
-//! Responsible for how easy a text reads, by the formulas of its language. It must never judge what it says.
+//! Readability scores, with a formula for each language.
 //!
 //! | Language | Formula | Source |
 //! |---|---|---|
 //! | English | `206.835 − 1.015 W/S − 84.6 Y/W` | R. Flesch, *A new readability yardstick* (1948) |
 //! | Spanish | `206.835 − W/S − 62.3 Y/W` | F. Szigriszt Pazos, *Sistemas predictivos de legibilidad* (1993) |
 //!
-//! with `W` words, `S` sentences, `Y` syllables. Both say 100 for the easiest and 0 for the hardest ordinary prose, and leave that range
-//! for odd texts; the score is cut to 0..100, the formula's own value is told beside. Spanish uses Szigriszt and not
-//! Fernández Huerta (1959), of which two readings are in use, as its printed formula errs (G. Law, 2011). The levels are Flesch's for English
-//! and, for Spanish, those of the INFLESZ scale (I. Barrio-Cantalejo and others, 2008).
+//! `W` is words, `S` sentences and `Y` syllables. Both formulas give 100 for the easiest and 0 for the hardest ordinary prose,
+//! and leave that range for unusual texts. The score is clamped to 0..100, and the raw value is reported too. Spanish uses
+//! Szigriszt instead of Fernández Huerta (1959), whose printed formula has an error and is read in two ways (G. Law, 2011). The
+//! levels are Flesch's for English and the INFLESZ scale's for Spanish (I. Barrio-Cantalejo et al., 2008).
 //!
-//! A text in another language has no score, but every text has LIX, which counts no syllables.
+//! Texts in other languages have no score, but every text has a LIX value, which needs no syllable count.
 
 use serde::Serialize;
 

@@ -1,5 +1,4 @@
-//! Responsible for the two answers about one text, [`analyze`] and [`quality`], and for what may be wished of them. It must never know
-//! who asks.
+//! The two reports on a single text, [`analyze`] and [`quality`], and their options.
 
 use md5::{Digest, Md5};
 use serde::Serialize;

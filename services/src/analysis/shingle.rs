@@ -1,9 +1,7 @@
-//! Responsible for shingles, the runs of `w` consecutive words, and for redundancy, the part of them that repeats. It must never know
-//! what a word means.
+//! Shingles (sequences of `w` consecutive words) and redundancy, the share of them that are repeats.
 //!
-//! Redundancy is `1 − d / n` for `n` shingles of which `d` are distinct: the fraction of shingles that already occurred. It is 0 for
-//! a text that never repeats `w` words in a row, and nears 1 for one that repeats itself for ever. A text shorter than `w`
-//! words is one shingle, so 0.
+//! Redundancy is `1 − d / n` for `n` shingles of which `d` are distinct. It is 0 if no sequence of `w` words repeats, and
+//! approaches 1 for a text that repeats endlessly. A text shorter than `w` words is one shingle and scores 0.
 //!
 //! # Source
 //! A. Z. Broder, *On the resemblance and containment of documents* (1997), section 2, for shingles.

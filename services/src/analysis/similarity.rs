@@ -1,4 +1,4 @@
-//! Responsible for how much two texts resemble each other. It must never judge which is the copy.
+//! The similarity of two texts.
 
 use serde::Serialize;
 

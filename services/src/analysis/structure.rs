@@ -1,15 +1,15 @@
-//! Responsible for paragraphs and sentences: where a reader pauses. It must never know words' meaning or language.
+//! Paragraph and sentence segmentation, independent of language.
 //!
-//! One pass, no look-back further than a word. The general algorithm of UAX #29 asks at each mark whether a lower-case letter follows
-//! at *any* distance; its usual implementation asks again at each of a run of marks, and takes minutes over fifty thousand closing
-//! brackets. Here a sentence ends with a terminator, its closers and a blank, unless what follows begins in lower case or what ended
-//! was an abbreviation or an initial.
+//! It makes one pass and looks back at most one word. The general algorithm of UAX #29 checks at each punctuation mark whether a
+//! lower-case letter follows at *any* distance. Its usual implementation repeats that for each mark in a run, and takes minutes
+//! on 50 000 closing brackets. Here a sentence ends at a terminator, its closing punctuation and whitespace, unless the next word
+//! begins in lower case or the previous one is an abbreviation or an initial.
 //!
-//! A single line break is a blank, for prose is often wrapped; an empty line, or a line that begins like a list's item or a heading,
-//! begins a paragraph.
+//! A single line break counts as a space, because prose is often wrapped. An empty line, or a line that starts like a list item
+//! or a heading, begins a paragraph.
 //!
 //! # Source
-//! Unicode Standard Annex #29, section 5 (sentence boundaries SB6 to SB11), from which this differs as said.
+//! Unicode Standard Annex #29, section 5 (sentence boundaries SB6 to SB11), with the differences above.
 
 use super::work::Work;
 

@@ -1,4 +1,4 @@
-//! Responsible for counting the syllables of a word in a language whose rules are known. It must never know sentences.
+//! Syllable counting for the supported languages.
 
 mod english;
 mod spanish;

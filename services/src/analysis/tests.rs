@@ -1,4 +1,4 @@
-//! Responsible for what holds of the analysis as a whole: bounds of steps on hostile texts, whole answers, independence of seeds.
+//! Tests of the whole analysis: step bounds on adversarial texts, complete reports, and independence of the hash seed.
 
 use proptest::prelude::*;
 

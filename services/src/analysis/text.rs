@@ -1,5 +1,4 @@
-//! Responsible for the bounds of what is analysed: a text that is a [`Text`] is neither too short nor too long, and is composed. It
-//! must never know what is computed of it.
+//! Validated input: a [`Text`] is within the length limits and normalized to NFC.
 
 use unicode_normalization::UnicodeNormalization;
 

@@ -1,7 +1,7 @@
-//! Responsible for giving each distinct folded word a small number, in linear time. It must never know sentences or shingles.
+//! Interns case-folded words as small integers, in linear time.
 //!
-//! Both tables of the analysis, of words here and of shingles in [`super::shingle`], stand on [`Table`]: open addressing, one
-//! comparison of exact content a probe. The hash only decides where to look, so results never depend on it.
+//! The word table here and the shingle table in [`super::shingle`] both use [`Table`]: open addressing, with one exact comparison
+//! per probe. The hash only selects the position, so results never depend on it.
 
 use unicode_normalization::UnicodeNormalization;
 use xxhash_rust::xxh3::xxh3_64_with_seed;

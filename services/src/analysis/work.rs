@@ -1,5 +1,4 @@
-//! Counts elementary steps, so that "linear time" is a figure a test can hold and not a duration that a busy machine bends. It must
-//! never know what a step is worth.
+//! A step counter, so that tests can check linear time without timing, which a busy machine would distort.
 
 /// How many elementary steps a computation took: one a code point a pass, one a probe of a table, one a hash of a signature.
 ///

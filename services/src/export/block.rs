@@ -1,4 +1,4 @@
-//! Responsible for the tree that every format is written from: blocks that hold spans. It must never know Markdown or any format.
+//! The format-independent document tree: blocks that contain spans.
 
 use serde::Serialize;
 

@@ -1,5 +1,4 @@
-//! Responsible for text that every format can hold: composed, without characters that XML forbids. It must never know formats' own
-//! escapes.
+//! Sanitizes text for all formats: normalizes it to NFC and removes characters that XML forbids.
 
 use unicode_normalization::UnicodeNormalization;
 

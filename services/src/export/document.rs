@@ -1,4 +1,4 @@
-//! Responsible for the one model that every format is written from, and for its bounds. It must never know formats.
+//! The document model that every format is rendered from, and its size limits.
 
 use std::collections::BTreeMap;
 

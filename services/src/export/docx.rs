@@ -1,8 +1,8 @@
-//! Responsible for DOCX: the parts of an Office Open XML package, zipped. It must never know how a part's content is made.
+//! The DOCX writer: a zipped Office Open XML package.
 //!
-//! Written with `zip` and `quick-xml`, which the rest of the house trusts, and not with a crate for DOCX: those at hand pull in decoders
-//! of pictures and second copies of both, and number lists and name styles their own way. The parts here are few, and
-//! their order and times are fixed, so that equal documents give equal bytes.
+//! It uses `zip` and `quick-xml` directly. The available DOCX crates pull in image decoders and second copies of both, and impose
+//! their own list numbering and style names. The package has few parts, with fixed order and timestamps, so equal documents give
+//! equal bytes.
 //!
 //! # Source
 //! ECMA-376, part 1 (WordprocessingML) and part 2 (Open Packaging Conventions).

@@ -1,4 +1,4 @@
-//! Responsible for why a document is not made. It must never know who asked.
+//! Export errors.
 
 /// Why a document, or a file of it, is not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

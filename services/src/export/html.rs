@@ -1,7 +1,7 @@
-//! Responsible for HTML: one self-contained page with structure that a screen reader can follow. It must never pass text through
-//! unescaped, nor name anything that a browser would fetch.
+//! The HTML writer: one self-contained page, structured for screen readers. All text must be escaped, and the page must not
+//! reference anything that a browser would fetch.
 //!
-//! The page carries a content security policy that forbids scripts and everything remote, as a second lock behind the escapes.
+//! As a second defence, the page's content security policy forbids scripts and all remote content.
 
 use super::block::{Align, Block, Span, Table};
 use super::document::{Document, is_spanish};

@@ -1,4 +1,4 @@
-//! Responsible for writing blocks as Markdown again, so that reading it gives the same blocks. It must never let text become markup.
+//! The Markdown writer. Its output parses back to the same blocks, and text is escaped so that it never becomes markup.
 
 use super::block::{Align, Block, Span, Table};
 use super::document::Document;

@@ -1,4 +1,4 @@
-//! Responsible for well-formed XML: every element that opens closes, everything is escaped. It must never know what elements mean.
+//! An XML writer that guarantees well-formed output: every element is closed and all text is escaped.
 
 use quick_xml::Writer;
 use quick_xml::events::{BytesDecl, BytesEnd, BytesStart, BytesText, Event};

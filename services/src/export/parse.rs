@@ -1,8 +1,8 @@
-//! Responsible for reading a section's Markdown into blocks. It must never know how blocks are written.
+//! Parses a section's Markdown into blocks.
 //!
-//! Raw HTML is text here: it is shown, never passed on. Links other than `http`, `https` and `mailto` lose their target and keep their
-//! text. Pictures are their description, for nothing is fetched. Nesting deeper than [`DEPTH_MAX`] is flattened, so that no writer
-//! recurses further.
+//! Raw HTML is treated as text. Links other than `http`, `https` and `mailto` lose their target and keep their text. Images are
+//! replaced by their description, since nothing is fetched. Nesting deeper than [`DEPTH_MAX`] is flattened, which bounds the
+//! writers' recursion.
 //!
 //! # Source
 //! CommonMark 0.31 with GitHub's tables, strikethrough and task lists, as pulldown-cmark reads them.

@@ -1,9 +1,9 @@
-//! Responsible for PDF: lines laid on A4 pages, with embedded fonts, links, an outline and metadata. It must never write a character as
-//! something else: what its fonts lack is refused.
+//! The PDF writer: A4 pages with embedded fonts, links, an outline and metadata. A character that the fonts lack causes an error
+//! and is never substituted.
 //!
-//! Written with krilla, the writer under Typst, which subsets and embeds fonts and keeps text extractable. Fonts are embedded rather
-//! than taken from the fourteen standard ones because those know only Latin-1, and their metrics would have to be copied. Glyphs
-//! are placed one after another: no ligatures, no kerning, no right-to-left, which fits Latin, Greek and Cyrillic, composed.
+//! It uses krilla, Typst's PDF writer, which subsets and embeds fonts and keeps text extractable. The 14 standard fonts are not
+//! used because they cover only Latin-1 and their metrics would have to be copied. Glyphs are placed in sequence, without
+//! ligatures, kerning or right-to-left text, which is enough for precomposed Latin, Greek and Cyrillic.
 //!
 //! # Source
 //! ISO 32000-2 (PDF 2.0), through krilla; the fonts' tables through ttf-parser.

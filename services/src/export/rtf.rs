@@ -1,9 +1,9 @@
-//! Responsible for RTF: a small writer that escapes every character it is not sure of. It must never let text become a control word.
+//! The RTF writer. It escapes every character not known to be safe, so text never becomes a control word.
 //!
 //! # Source
-//! *Rich Text Format (RTF) Specification*, version 1.9.1 (Microsoft, 2008). Characters beyond ASCII are `\uN?`, N being a signed
-//! 16-bit unit of UTF-16, with `?` for readers that know no Unicode. Each stands in a group of its own: `unrtf` would drop
-//! the rest of the word with the `?`.
+//! *Rich Text Format (RTF) Specification*, version 1.9.1 (Microsoft, 2008). A non-ASCII character is written as `\uN?`, where N
+//! is a signed UTF-16 code unit and `?` is the fallback for readers without Unicode. Each is in its own group, because `unrtf`
+//! would otherwise drop the rest of the word along with the `?`.
 
 use super::block::{Align, Block, Span, Table};
 use super::document::Document;

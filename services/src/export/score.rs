@@ -1,8 +1,8 @@
-//! Responsible for how good a document is before it is written: four scores, what is wrong, what would help. It must never change it.
+//! Scores a document before rendering: four scores, the issues found, and suggestions.
 //!
-//! Each score starts at 1 and loses what each fault costs, down to 0; the table of faults in [`Fault`] says how much. `overall` is
-//! `0.3 formatting + 0.3 content + 0.2 accessibility + 0.2 professional`. A share is the part of sections, words and so on that is at
-//! fault. The weights are this house's judgement, stated so that they can be argued with.
+//! Each score starts at 1, and each fault subtracts the penalty listed in [`Fault`], down to 0. `overall` is
+//! `0.3 formatting + 0.3 content + 0.2 accessibility + 0.2 professional`. A *share* is the affected fraction of sections, words
+//! and so on. The weights are this project's own choice.
 
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! Responsible for writing an instant as formats want it. It must never read a clock.
+//! Formats a given timestamp for each output format.
 
 use serde::{Serialize, Serializer};
 

@@ -1,5 +1,4 @@
-//! Responsible for what holds of every format: what is escaped stays text under another parser, nothing is lost, equal documents give equal
-//! bytes, bounds are kept.
+//! Tests of all formats: escaped text stays text in other parsers, nothing is lost, output is deterministic, and limits hold.
 
 mod parsers;
 mod properties;

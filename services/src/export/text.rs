@@ -1,4 +1,4 @@
-//! Responsible for plain text: what a document says, readable in any editor. It must never add what the document does not say.
+//! The plain text writer. It adds no content of its own.
 
 use unicode_segmentation::UnicodeSegmentation;
 

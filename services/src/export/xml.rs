@@ -1,4 +1,4 @@
-//! Responsible for XML: the document's tree under names of its own, for programs. It must never lose what the model holds.
+//! The XML writer: the document tree with its own element names, for programs. It preserves everything in the model.
 
 use super::block::{Align, Block, Span, Table};
 use super::document::Document;

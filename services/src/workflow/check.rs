@@ -1,4 +1,4 @@
-//! Responsible for turning a definition into a [`Workflow`], which cannot be wrong. It must never run anything.
+//! Validates a definition and turns it into a [`Workflow`], which is valid by construction.
 
 use std::collections::{BTreeMap, BTreeSet};
 

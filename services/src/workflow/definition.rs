@@ -1,4 +1,4 @@
-//! Responsible for a workflow as a caller sends it. It must never judge it: that is [`super::check`]'s.
+//! A workflow definition as the caller sends it. [`super::check`] validates it.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

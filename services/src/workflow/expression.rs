@@ -1,9 +1,9 @@
-//! Responsible for expressions: what a condition says, and what stands in `{{ }}` of a parameter. It must never take unbounded time or
-//! memory, nor reach anything but the values it is given.
+//! Evaluates the expressions in conditions and in `{{ }}` of parameters. They must run in bounded time and memory, and can access
+//! only the values passed in.
 //!
-//! Only expressions, no statements: nothing here loops or defines. The environment is empty but for a few functions that never grow what
-//! they are given; fuel bounds the steps, and results have a largest size. What is not there is falsy, so that a
-//! condition may ask for what a skipped step would have said.
+//! There are no statements, so no loops or definitions. The environment has only a few functions, none of which grows its input.
+//! Fuel limits the steps, and results have a maximum size. Undefined values are falsy, so a condition can refer to the output of
+//! a skipped step.
 
 use std::collections::BTreeMap;
 

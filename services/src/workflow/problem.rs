@@ -1,4 +1,4 @@
-//! Responsible for what is wrong with a definition, in words and in codes. It must never know how it is found.
+//! Validation problems of a workflow definition, with their codes and hints.
 
 use serde::Serialize;
 

@@ -1,8 +1,8 @@
-//! Responsible for the state of one run: what is done, what goes on, what comes. It must never do a step's work nor read a clock.
+//! The state of one workflow run: its finished, running and pending steps.
 //!
-//! A run is one value: its workflow, its outputs, its strands. It can be written down after any event and continued elsewhere, where it
-//! goes on equally; whoever continues it first says [`Event::Adopt`], for the steps that were at work there are lost. A step
-//! may thus be done more than once, and its ticket tells its attempts apart: what comes late is ignored.
+//! A run is a single value with its workflow, outputs and concurrent branches (*strands*). It can be serialized after any event
+//! and resumed on another node with the same behaviour. That node first sends [`Event::Adopt`], because the steps that were
+//! running are lost. A step may therefore execute more than once; tickets distinguish its attempts, and late results are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,5 +1,4 @@
-//! Responsible for what holds of workflows as a whole: what is refused, what comes in which order, and that every run ends, goes on
-//! equally after its journey, and never loses progress, whatever happens to it.
+//! Tests of whole workflows: validation, step order, termination, resumption after serialization, and monotonic progress.
 
 mod properties;
 

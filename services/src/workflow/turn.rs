@@ -1,4 +1,4 @@
-//! Responsible for what one event changes in a run. It must never outlive the event.
+//! Applies one event to a run.
 
 mod moves;
 

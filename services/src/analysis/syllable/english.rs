@@ -1,8 +1,8 @@
-//! Responsible for English syllables, by rule: vowels that stand together are one, but for pairs that part and endings that are silent.
+//! Rule-based English syllable counting: adjacent vowels form one syllable, except for pairs that split and for silent endings.
 //!
-//! Spelling decides English sound only mostly. Held against the 117 250 words of the CMU Pronouncing Dictionary (names and
-//! loanwords included), these rules give one of the listed counts for 92.6 % of them, and 0.6 % too few syllables in all: far below
-//! what a readability formula can tell.
+//! English spelling only approximates pronunciation. On the 117 250 words of the CMU Pronouncing Dictionary (including names and
+//! loanwords), these rules give a listed count for 92.6 %, and 0.6 % too few syllables in total. That is far below the precision
+//! of a readability formula.
 
 /// Common words that no rule here gets right.
 const IRREGULAR: &[(&str, usize)] = &[

@@ -1,8 +1,9 @@
-//! Responsible for Spanish syllables: vowels that follow one another share a syllable or do not, by rule and without exceptions.
+//! Rule-based Spanish syllable counting. The rules for adjacent vowels have no exceptions.
 //!
 //! # Source
-//! Real Academia Española, *Ortografía de la lengua española* (2010), chapter II, 3.4.1: two open vowels part, an accented closed one
-//! parts from an open one, two equal ones part, all others join; an `h` between them changes nothing.
+//! Real Academia Española, *Ortografía de la lengua española* (2010), chapter II, 3.4.1. Two open vowels, an accented closed
+//! vowel next to an open one, and two equal vowels are separate syllables; all other pairs join. An `h` between them has no
+//! effect.
 
 /// The syllables of a folded word.
 pub(super) fn count(word: &str) -> usize {

@@ -1,4 +1,4 @@
-//! Responsible for the body of a DOCX: paragraphs, runs, tables. It must never know the package around it.
+//! The body of a DOCX: paragraphs, runs and tables.
 
 use super::{OFFICE, WORD};
 use crate::export::block::{Align, Block, Span, Table};

@@ -1,4 +1,4 @@
-//! Responsible for a DOCX's styles, numbering and footer. It must never know content.
+//! The styles, numbering and footer of a DOCX.
 
 use super::WORD;
 use crate::export::document::Document;

@@ -1,4 +1,4 @@
-//! Responsible for where things go: down the page, onto the next. It must never paint.
+//! PDF layout: positions content on pages and breaks pages.
 
 use super::font::{Fonts, Style};
 use super::measure::{Line, lines};

@@ -1,4 +1,4 @@
-//! Responsible for the four faces: which glyph a character has, and how wide it is. It must never know lines.
+//! The four PDF font faces: glyph lookup and widths.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
-//! Responsible for breaking text into lines that fit. It must never know pages.
+//! Line breaking for PDF.
 //!
-//! First fit: a word goes on the line while there is room; a word wider than a line is cut where it must be. Linear in the text.
+//! It is first-fit and runs in linear time. A word that is wider than a line is split.
 
 use super::font::{Fonts, Glyph, Style};
 use crate::export::block::Span;

@@ -1,4 +1,4 @@
-//! Responsible for painting what was laid on a page. It must never decide where things go.
+//! Draws a laid-out PDF page.
 
 use krilla::Document as Pdf;
 use krilla::action::{Action, LinkAction};

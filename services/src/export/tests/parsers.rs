@@ -1,4 +1,4 @@
-//! Responsible for reading what was written with other parsers than ours, and for what must hold of it.
+//! Checks exported files with independent parsers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Responsible for what holds of any document: Markdown reads back as it was, and every format is well formed.
+//! Property tests for arbitrary documents: Markdown round-trips, and every format is well formed.
 
 use proptest::prelude::*;
 

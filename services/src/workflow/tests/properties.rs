@@ -1,5 +1,5 @@
-//! Responsible for what holds of any run, whatever happens to it: it ends once, it goes on equally after its journey, progress never
-//! falls, and nothing is left at work.
+//! Property tests: for any events, a run ends exactly once, behaves the same after serialization, never loses progress, and
+//! leaves no step running.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Responsible for how strands move: which step comes next, what begins, where a way parts or joins. It must never know events.
+//! Advances a run's branches (*strands*): selects and starts the next step, and handles forks and joins.
 
 use minijinja::context;
 use minijinja::value::{Serde, Value as Jinja};
