@@ -1,11 +1,11 @@
-//! The metadata consensus as the simulator sees it: Raft with fixed voters and learners, pure, and honest about what it promises.
+//! The simulator's model of the metadata consensus: a pure Raft with fixed voters and learners.
 //!
-//! Responsible for terms, votes, the log, commits, and the proof of leadership on which tenures rest. It must never know
-//! what a command means, nor a clock: `now_us` is its node's own time, which need only go forward while it runs.
+//! It covers terms, votes, the log, commits, and the leadership confirmation that tenures depend on. Commands are opaque.
+//! `now_us` is the node's own time, which only has to be monotonic while the node runs.
 //!
-//! What is durable ([`Persisted`]) counts as written before any output of the same `handle` leaves.
-//! It stands in for the real implementation, so it takes over its unpleasant habits: no pre-vote, elections only after
-//! `election_us_max` plus a draw, a leader that steps down at any higher term, a promise renewed by every heartbeat.
+//! Durable state ([`Persisted`]) counts as written before any output of the same `handle` call is sent. The model copies the real
+//! implementation's awkward behaviour: no pre-vote, elections only after `election_us_max` plus a random delay, a leader that
+//! steps down on any higher term, and a promise to the leader that every heartbeat renews.
 
 mod elect;
 mod message;

@@ -1,6 +1,4 @@
-//! What clients asked for and what they were told, in the order in which it happened.
-//!
-//! Responsible for recording. It must never know how an answer came about, nor judge it.
+//! The history of client requests and responses, in the order in which they happened.
 
 use std::fmt;
 

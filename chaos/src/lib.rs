@@ -1,7 +1,6 @@
-//! Breaks the cluster on purpose: a seeded simulator of its protocols, tools against live clusters, and the checkers that
-//! judge what happened.
+//! Fault testing for the cluster: a seeded protocol simulator, fault injection for live clusters, and history checkers.
 //!
-//! One seed fixes everything that is simulated. Only [`live`] may know a socket or a real clock.
+//! A seed fully determines a simulation. Only [`live`] may use sockets or a real clock.
 
 pub mod consensus;
 pub mod history;

@@ -1,15 +1,15 @@
-//! Judges a history: is there one order of the calls, key by key, that explains every answer?
+//! The linearizability checker: for each key, searches for an order of the calls that explains every response.
 //!
-//! Responsible for the search of Wing and Gong with Lowe's memory, and for a short proof when there is no such order.
-//! It must never know how the answers came about.
+//! It uses Wing and Gong's search with Lowe's memoization, and gives a short counterexample if there is no such order.
 //!
-//! Four observations keep the search small; each only leaves out orders that another order stands for.
-//! 1. A call that changes nothing (a read, a conflict) may be placed as soon as it fits.
-//! 2. A call with an unknown outcome need only be placed right before a call whose answer depends on it:
-//!    were it overwritten unseen, it could as well never have happened.
-//! 3. A value is written once, so it does not go before everybody who saw it has seen it.
-//! 4. Of unknown calls that nobody can tell apart (removals; writes that nobody ever saw) the first open one stands for
-//!    all; of known writes that nobody ever saw, the first one that ended.
+//! Four rules prune the search. Each skips only orders that are equivalent to another one.
+//!
+//! 1. A call that changes nothing (a read or a conflict) can be placed as soon as it fits.
+//! 2. A call with an unknown outcome need only be placed directly before a call whose response depends on it. If it were
+//!    overwritten unobserved, it might as well not have happened.
+//! 3. Each value is written once, so it cannot be replaced until every call that observed it has been placed.
+//! 4. Among indistinguishable calls with unknown outcomes (deletes, and writes never observed), the first open one represents
+//!    all. Among completed writes never observed, the first to finish does.
 
 mod search;
 

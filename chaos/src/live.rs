@@ -1,8 +1,8 @@
-//! Breaks a live cluster: real processes on simulated hosts, faults between them, load through their doors, and records of
-//! every answer.
+//! Fault injection for live clusters: real processes on simulated hosts, faults between them, client load, and a record of every
+//! response.
 //!
-//! Everything made here is named after its run, counts what it did, and is taken down when dropped. It must never decide
-//! whether a cluster behaved: that is for [`crate::linear`] and [`record`].
+//! Every resource is named after its run, counts what it did, and is removed on drop. [`crate::linear`] and [`record`] decide
+//! whether the cluster behaved correctly.
 
 pub mod blow;
 pub mod calm;

@@ -1,7 +1,4 @@
-//! A network of discrete events: delays, losses, duplicates, cuts, pauses and restarts, all from one seed.
-//!
-//! Responsible for what arrives where and when, in simulated microseconds. It must never know what a message means,
-//! nor a real clock or socket.
+//! A seeded discrete-event network: delay, loss, duplication, partitions, pauses and restarts, in simulated microseconds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,6 +1,4 @@
-//! The dice of the simulator: one seed, one sequence of throws, on every machine.
-//!
-//! Responsible for numbers drawn from a seed. It must never know entropy from outside, or what the numbers decide.
+//! The simulator's random number generator. A seed gives the same sequence on every machine.
 
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;

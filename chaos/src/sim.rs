@@ -1,9 +1,8 @@
-//! The whole protocol from one seed: consensus, metadata, tenures, replicas and clients over a network that fails.
+//! The deterministic simulator: consensus, metadata, tenures, replicas and clients over a faulty network, all from one seed.
 //!
-//! The machines are the real ones of `ultrakv_cluster`, driven as the running node drives them; only the consensus is a
-//! model ([`crate::consensus`]). Every step is judged: by what must never be (`oracle`), at the end by whether one order
-//! explains all that clients were told ([`crate::linear`]), and after each time of faults by whether all comes right.
-//! It must never know a socket, a real clock, or anything but its seed.
+//! It runs the real state machines of `ultrakv_cluster` as a node drives them; only the consensus is a model
+//! ([`crate::consensus`]). It checks invariants at every step (`oracle`), convergence after each period of faults, and
+//! linearizability at the end ([`crate::linear`]). It must not use sockets, a real clock or any input but its seed.
 
 mod acts;
 mod bug;

@@ -1,4 +1,4 @@
-//! `ultrakv-chaos`: breaks live clusters, and proves its tools.
+//! `ultrakv-chaos`: injects faults into live clusters, and checks its own fault tools.
 
 #![expect(clippy::print_stdout, reason = "a program that reports")]
 

@@ -1,4 +1,4 @@
-//! Runs seeds of the simulator and tells what they exercised.
+//! `ultrakv-sim`: runs simulator seeds and reports their coverage.
 
 #![expect(
     clippy::print_stdout,

@@ -1,7 +1,6 @@
-//! How a leader comes and goes.
+//! Leader election: at most one leader per term, elected only after the promises to the previous leader have expired.
 //!
-//! Responsible for votes and for one leader a term, after the promises to the one before ran out. It must never touch the log
-//! but to compare its end, and to begin a term.
+//! It uses the log only to compare last entries and to begin a term.
 
 use std::collections::BTreeSet;
 

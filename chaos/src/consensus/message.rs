@@ -1,6 +1,4 @@
-//! The words of the simulated consensus: what goes in, what comes out, what is said and what is written down.
-//!
-//! Responsible for data only. It must never decide anything.
+//! The simulated consensus's data types: inputs, outputs, messages and persistent state.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,4 @@
-//! How the log spreads, what counts as committed, and how leadership is proved.
-//!
-//! Responsible for the log's agreement. It must never choose a leader.
+//! Log replication, commit, and leadership confirmation.
 
 use super::message::{Append, Appended, ConsensusMsg, Entry, Output, Role};
 use super::{BATCH_ENTRIES_MAX, Confirm, Consensus, LOG_ENTRIES_MAX, WAITING_MAX};

@@ -1,4 +1,4 @@
-//! Members over the simulated network: what must hold under every fault, and the traps that are known.
+//! Tests of the consensus over the simulated network: invariants under every fault, and known pitfalls.
 
 use super::*;
 use crate::network::{LinkShape, Network, Us};

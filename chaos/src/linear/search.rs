@@ -1,7 +1,6 @@
-//! The search for one explaining order of the calls on one key.
+//! The search for a linearization of the calls on one key.
 //!
-//! Responsible for completeness (what it calls a contradiction is one) and for an end (a bound on the states it
-//! looks at). It must never know more than the calls of one key.
+//! It is complete, so a reported contradiction is real, and it limits the number of states that it visits.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Histories known to be good or bad, and a comparison with the naive search over all orders.
+//! Tests with known good and bad histories, and a comparison with brute-force search over all orders.
 
 use super::*;
 use crate::network::Us;

@@ -1,6 +1,6 @@
-//! Deals one fault to a live cluster, holds it, heals it, and brings evidence that it bit.
+//! Injects one fault into a live cluster, holds it, heals it, and returns evidence that it took effect.
 //!
-//! It must never know who watches, nor judge what they saw. A fault without evidence is an error: such a round shows nothing.
+//! A fault without such evidence is an error, because the round would prove nothing.
 
 use std::time::Duration;
 

@@ -1,6 +1,4 @@
-//! The opposite of a fault: a cluster under load on a machine whose every core is busy, in which nothing may change hands.
-//!
-//! Responsible for the busy cores and for noticing every change of leaders and owners. It must never excuse one.
+//! The false-failover test: a loaded cluster on a machine with every core busy. Any change of leader or slot owner fails it.
 
 use std::fs;
 use std::path::Path;

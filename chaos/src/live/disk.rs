@@ -1,7 +1,6 @@
-//! A disk small enough to be filled: a tmpfs with a size, mounted where a node keeps its data.
+//! A disk that can be filled: a size-limited tmpfs mounted on a node's data directory.
 //!
-//! Responsible for mounting, filling, healing and unmounting, also what a killed run left. It must never know what is kept
-//! there.
+//! This module mounts, fills, frees and unmounts it, and removes mounts that a killed run left behind.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

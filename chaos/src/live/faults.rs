@@ -1,7 +1,7 @@
-//! Faults of the network between simulated hosts: partitions, loss and rate, with the kernel's own counts as evidence.
+//! Network faults between simulated hosts: partitions, loss and rate limits, with kernel counters as evidence.
 //!
-//! Everything is done where packets arrive (`nft`, hook input) or leave (`tc`: tbf, netem), inside the hosts' namespaces, so that
-//! one direction can be cut alone and the machine's own rules stay untouched. It must never know what the packets say.
+//! Rules apply on ingress (`nft`, input hook) or egress (`tc`: tbf, netem) inside the hosts' namespaces. One direction can
+//! therefore be cut alone, and the machine's own rules stay untouched.
 
 use std::fmt;
 

@@ -1,6 +1,4 @@
-//! One node more: how many slots move, how evenly they lie afterwards, and what clients notice meanwhile.
-//!
-//! Responsible for the load, the clock of each answer and the arithmetic. It must never know how slots move.
+//! The scale-out test: adds a node under load, and measures the slots moved, the resulting balance and client latency.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;

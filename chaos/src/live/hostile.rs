@@ -1,7 +1,6 @@
-//! Everybody who must not come in, one after the other, and after each the proof that the cluster is as it was.
+//! The invalid-peer test: connects each kind of peer that must be rejected, and checks after each that the cluster is unchanged.
 //!
-//! Responsible for the rows and for looking at the cluster in between. Each row needs a word of refusal: silence where a code
-//! is promised fails.
+//! Each case needs an explicit rejection: it fails if an error code is expected and none arrives.
 
 mod frames;
 mod intruder;

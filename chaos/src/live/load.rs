@@ -1,7 +1,7 @@
-//! Clients: they write and read entries and blocks through a door, and record every answer.
+//! Load clients: they write and read entries and blocks through a node's API, and record every response.
 //!
-//! What a block holds follows from its name and the run's seed, and an entry's value carries its own check, so that every byte
-//! that comes back can be judged. It must never know which faults are on.
+//! A block's content is derived from its name and the run's seed, and an entry's value carries a checksum, so every returned byte
+//! can be verified.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,13 +1,13 @@
-//! Simulated hosts on one machine: a network namespace each, joined by a bridge in a namespace of its own.
+//! Simulated hosts on one machine: one network namespace each, joined by a bridge in its own namespace.
 //!
 //! ```text
 //!   this process ── veth ──┐
 //!   host 1 (10.a.b.11) ────┤ bridge, in the namespace "<prefix><pid>-<run>-sw"
 //!   host 2 (10.a.b.12) ────┘
 //! ```
-//! The bridge stands apart so that no firewall of the machine (Docker's forward rules, for one) meets our frames. Responsible
-//! for making all this under names of its own and for taking it down, also what a killed run left. It must never know what
-//! runs on the hosts.
+//!
+//! The bridge is separate so that the machine's firewall (Docker's forward rules, for example) never sees this traffic. This
+//! module creates everything under unique names and removes it, including what a killed run left behind.
 
 use std::ffi::OsStr;
 use std::net::Ipv4Addr;

@@ -1,7 +1,4 @@
-//! Probes: clients that ask the same few things through one door all the time, so that every silence is seen to the
-//! millisecond.
-//!
-//! Responsible for asking and for what the silences mean as figures. It must never know which fault is on.
+//! Availability probes: clients that repeat a few requests against one node, to measure outages to the millisecond.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;

@@ -1,6 +1,4 @@
-//! Records what live clients were told, and judges it: wrong bytes, and histories that no order explains.
-//!
-//! It must never know through which door an answer came.
+//! Records live clients' responses, and checks them for wrong bytes and for linearizability.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,8 +1,7 @@
-//! A relay of ours between two nodes: delay, reordering, duplication, loss and corruption, thrown by a seed and counted.
+//! A fault-injecting relay between two nodes: seeded and counted delay, reordering, duplication, loss and corruption.
 //!
-//! Datagrams meet every fault; a TCP stream only delay and flipped bytes, for TCP would mend the others. What waits is
-//! bounded: datagrams beyond the bound are dropped and counted, a stream is simply not read. It must never know what it
-//! carries.
+//! Datagrams get every fault. A TCP stream gets only delay and flipped bytes, because TCP would repair the others. Buffers are
+//! bounded: excess datagrams are dropped and counted, and a stream is not read while its buffer is full.
 
 use std::collections::BTreeMap;
 use std::io;

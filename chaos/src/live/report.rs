@@ -1,6 +1,4 @@
-//! What a run of a scenario showed: a line a round, medians and worst cases, and whether its promises were kept.
-//!
-//! It must never look at the cluster.
+//! The report of a scenario run: one line per round, medians, worst cases, and whether the targets were met.
 
 use std::fmt::Write as _;
 

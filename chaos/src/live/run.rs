@@ -1,6 +1,4 @@
-//! Plays a scenario: rounds of load, probes and one fault each, then the judge.
-//!
-//! Responsible for the order of things and for what is measured between which moments. It must never know how a fault is made.
+//! Runs a scenario: rounds with load, probes and one fault each, followed by the checks. It defines what is measured, and when.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;

@@ -1,6 +1,4 @@
-//! Scenarios as data: which faults, on which ground, for how long, and what is promised meanwhile.
-//!
-//! It must never do anything.
+//! Scenario definitions: the faults, environment, duration and targets of each.
 
 use super::relay::Disorder;
 use super::stage::Ground;

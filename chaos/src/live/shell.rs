@@ -1,6 +1,4 @@
-//! Runs the system's own tools (`ip`, `nft`, `tc`, `mount`) and turns what they refuse into errors that name the call.
-//!
-//! It must never know what the calls are for, and never goes through a shell.
+//! Runs system tools (`ip`, `nft`, `tc`, `mount`) without a shell, and turns their failures into errors that name the command.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};

@@ -1,6 +1,5 @@
-//! Where a scenario plays: a cluster of real processes on loopback, on simulated hosts, behind relays or on small disks.
-//!
-//! Responsible for wiring these together and for taking them down in order. It must never decide which fault comes when.
+//! A scenario's environment: a cluster of real processes on loopback, on simulated hosts, behind relays or on small disks. This
+//! module sets it up and tears it down in order.
 
 use std::net::SocketAddr;
 

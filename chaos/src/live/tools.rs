@@ -1,6 +1,6 @@
-//! Proves each tool of chaos on this machine: it breaks something real, and shows by counts that it did.
+//! Self-tests of the fault tools: each injects a real fault on this machine and confirms it with counters.
 //!
-//! A tool that hit nothing fails. It must never be taken for a test of the cluster: these proofs use plain peers or one node.
+//! A tool that has no effect fails. These tests use plain peers or a single node, so they say nothing about the cluster.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};

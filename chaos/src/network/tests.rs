@@ -1,4 +1,4 @@
-//! What the network promises: faults as asked for, and one trace a seed.
+//! Tests that the network injects the requested faults, and that a seed always gives the same trace.
 
 use super::*;
 

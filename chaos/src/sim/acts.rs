@@ -1,7 +1,7 @@
-//! What a fault does to the world, and what an operator does in it.
+//! Applies faults and operator actions to the simulated world.
 //!
-//! Responsible for the limit of the promise: no crash takes the last copy of anything, and no more disks are lost than a
-//! majority of voters survives. It must never choose.
+//! Faults stay within what the cluster guarantees to survive: no crash removes the last copy of anything, and a majority of
+//! voters always keeps its disks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,5 @@
-//! Bugs that are planted on purpose: a simulator that does not see them proves nothing about a cluster without them.
-//!
-//! Responsible for their names, for what each breaks, and for the seeds that are known to see it. It must never know how a
-//! run is judged.
+//! Planted bugs: their names, what each breaks, and seeds known to catch them. A simulator that misses them proves nothing about
+//! correct code.
 
 use serde::Serialize;
 use ultrakv_cluster::Incarnation;

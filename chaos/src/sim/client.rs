@@ -1,7 +1,7 @@
-//! A client with a router: it knows which node owned a slot when it last heard, asks there, and is sent on.
+//! A simulated client with a routing table: it sends each request to the slot's last known owner and follows redirects.
 //!
-//! Responsible for asking, and for telling the history no more than a client can know: a write that may have arrived and
-//! was not answered is unknown and never sent again. It must never look into a node.
+//! It records only what a real client can know. An unanswered write that may have arrived has an unknown outcome and is never
+//! retried.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

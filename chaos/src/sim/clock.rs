@@ -1,6 +1,6 @@
-//! A machine's clock: it began anywhere, runs a little wrong, and goes on while processes stand still.
+//! A simulated machine's clock: it starts at an arbitrary value, drifts, and keeps running while processes are paused.
 //!
-//! Two clocks differ by a tenth at most, which is what tenures allow for. It must never know what is measured with it.
+//! Two clocks' rates differ by at most 10 %, which is the drift that tenures tolerate.
 
 use ultrakv_cache::Now;
 

@@ -1,6 +1,4 @@
-//! What a run exercised, in numbers: a fault that hit nothing is a failure of the run, not a success of the cluster.
-//!
-//! Responsible for counting and for what a batch must have seen. It must never know how a fault is made.
+//! Coverage counters, and the minimum that a batch must exercise. A fault that had no effect fails the run.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,4 @@
-//! Who breaks what, and when: drawn from the seed, each fault with its end.
-//!
-//! Responsible for choosing. What a fault does to the world is done by the world; it must never look into a node.
+//! The fault scheduler: draws each fault, its time and its end from the seed, without inspecting node state.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! What a node and a leader do unasked: tell of their lives, ask for what is due, move slots, and say who is down.
+//! Background work of nodes and the leader: registering incarnations, sending due requests, moving slots and marking nodes down.
 //!
-//! Each look is at what is, so whatever was lost is done again. It must never know the network.
+//! Each pass works from the current state, so lost work is repeated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! How a slot comes to where the plan wants it: the product's own rule, as an event for the simulated replica. It must never
-//! know how the plan was made.
+//! Moves a slot towards its planned placement: applies the product's own rule and yields an event for the simulated replica.
 
 use std::collections::BTreeSet;
 

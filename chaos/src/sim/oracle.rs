@@ -1,7 +1,5 @@
-//! What must be true after every step, whoever fails.
-//!
-//! Responsible for remembering what was committed, by consensus and by slots, and for saying what contradicts it. It sees
-//! everything and must never change anything.
+//! The invariant checker. It records what the consensus and the slots have committed, and reports contradictions after every
+//! step. It sees all state and must not change any.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

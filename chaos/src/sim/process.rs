@@ -1,7 +1,6 @@
-//! One life of a node: its consensus, its record of members and slots, its tenure, and its shard's replicas.
+//! One incarnation of a simulated node: its consensus, member and slot metadata, tenure, and shard replicas.
 //!
-//! Responsible for carrying words between the machines, as the running node does. It must never know the network, the
-//! other nodes' state, or what is being judged.
+//! It passes messages between these state machines as a real node does, and cannot see other nodes' state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,6 +1,5 @@
-//! A slot's entries in memory, and the tenure as a thread sees it that may sleep between any two looks.
-//!
-//! Responsible for what a replica is handled with. It must never know who is right.
+//! A simulated replica's environment: a slot's in-memory entries, and the tenure as seen by a thread that may be suspended
+//! between any two checks.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

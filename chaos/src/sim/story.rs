@@ -1,6 +1,4 @@
-//! The course of a run: faults for a while, then a calm in which all must come right, again and again.
-//!
-//! Responsible for what a calm must bring, and for how soon. It must never know which faults there were.
+//! The phases of a run: periods of faults alternate with calm ones, in which the cluster must recover within a deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,5 @@
-//! The replicated metadata as one node, or the truth, has applied it: the real state machine, and words to ask it with.
-//!
-//! Responsible for making commands and for reading what they made. It must never know who proposed them.
+//! The replicated metadata, as applied by one node or by the reference copy: the real state machine, with queries and command
+//! builders.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A few seeds in short: the machines stand, a seed is one run, and each planted bug is seen by a seed that is known to.
+//! Short simulator runs: invariants hold, a seed is reproducible, and each planted bug is caught by its known seed.
 
 use super::*;
 

@@ -1,6 +1,4 @@
-//! What happened to one slot, in lines for people, the latest ones only.
-//!
-//! Nothing is written unless somebody asked for it: a run is traced when it is replayed. It must never know what is wrong.
+//! A human-readable log of one slot's latest events. It is recorded only when a run is replayed.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! What is said in the simulated cluster, and how places are numbered. It must never decide anything.
+//! The simulated cluster's messages, and the mapping between node indexes and node ids.
 
 use ultrakv_cluster::entry::{Answer, Message, Ownership, Request};
 use ultrakv_cluster::tenure::{TenureAsk, TenureGrant};

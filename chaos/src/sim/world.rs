@@ -1,6 +1,4 @@
-//! The simulated world: machines, clients and the network between them, one step after the other.
-//!
-//! Responsible for carrying messages and for having every step judged. It must never decide what goes wrong next.
+//! The simulated world: machines, clients and the network. It delivers messages step by step and has every step checked.
 
 use std::sync::Arc;
 

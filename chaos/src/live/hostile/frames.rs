@@ -1,6 +1,4 @@
-//! Frames that no node of ours would send, each wrong in one way only, so that it is this way that is refused.
-//!
-//! It must never know a socket.
+//! Invalid frames, each with exactly one defect, so that a rejection can be attributed to that defect.
 
 use anyhow::Result;
 use bytes::Bytes;

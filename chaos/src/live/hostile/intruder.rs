@@ -1,6 +1,4 @@
-//! A client that shows any certificate and sends any bytes: what a stranger can do to the port of block bytes.
-//!
-//! Responsible for hearing what it is told. It must never know which of its visits should fail.
+//! A test client that presents any certificate to the block transfer port, sends any bytes, and records the response.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
