@@ -1,7 +1,6 @@
-//! A node: the root of the supervision tree, and the way in for `cluster` and doors.
+//! The node: the root of the supervision tree, and the entry point for `cluster` and the API layers.
 //!
-//! It starts the cache's branch itself and takes further branches as they come; it stops them in
-//! the reverse order. It must never know what a branch does.
+//! It starts the cache's branch itself and accepts further branches later. It stops them in reverse order.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -121,7 +120,7 @@ impl Node {
             let reason = match watched.fatal() {
                 Some(reason) => StopReason::Failed(reason),
                 None if was_asked.load(Ordering::SeqCst) => StopReason::Asked,
-                None => StopReason::Failed("the root of the tree was killed".to_owned()),
+                None => StopReason::Failed("the root supervisor was killed".to_owned()),
             };
             watched.stopped(ROOT);
             end.send_replace(Some(reason));
@@ -225,10 +224,10 @@ impl Node {
             .remaining(deadline)
             .max(Duration::from_millis(1));
         inner.asked.store(true, Ordering::SeqCst);
-        inner.root.stop(Some("node stops".to_owned()));
+        inner.root.stop(Some("node stopping".to_owned()));
         let in_time = tokio::time::timeout(left, self.stopped()).await.is_ok();
         if !in_time {
-            tracing::warn!("the node did not stop in time and is killed");
+            tracing::warn!("the node did not stop in time; killing it");
             inner.root.kill();
             self.stopped().await;
         }

@@ -1,4 +1,4 @@
-//! Responsible for forests and policies under a capacity, driven as shards drive them. It must never know what comes next.
+//! A simulated cache: prefix forests and policies with a capacity limit, driven as shards drive them.
 
 use clap::ValueEnum;
 use ultrakv_cache::policy::{price, victim_sparing};
@@ -12,10 +12,10 @@ use crate::trace::{Request, Trace};
 /// What a block is taken to cost and to weigh.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Cost {
-    /// Every block the same: what counts is how many are hit.
+    /// Every block costs the same, so only the number of hits counts.
     #[default]
     Blocks,
-    /// Operations of the prefill that it saves.
+    /// The prefill operations that a hit saves.
     Flops,
 }
 

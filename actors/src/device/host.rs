@@ -1,7 +1,7 @@
-//! Host memory as a device: one sparse memfd a memory.
+//! The host memory device: one sparse memfd per memory region.
 //!
-//! A memfd rather than the heap, so that pages can be given back one by one and resident memory can be
-//! measured. It is never shared with another process.
+//! Unlike the heap, a memfd can release pages individually, and its resident size can be measured. It is never shared with
+//! another process.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl Device for HostDevice {
         // Advice: a kernel set to `never` or built without refuses, and small pages do the same.
         let huge = self.page_bytes.is_multiple_of(HUGE_PAGE_BYTES);
         if let Err(error) = mapping.advise_huge(huge) {
-            tracing::debug!(%error, huge, "the kernel takes no advice on huge pages");
+            tracing::debug!(%error, huge, "the kernel rejected the huge page advice");
         }
         Ok(Arc::new(HostMemory {
             mapping: Arc::new(mapping),

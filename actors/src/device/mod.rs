@@ -1,8 +1,7 @@
-//! The port to memory that holds blocks: a GPU's one day, host memory today.
+//! The interface to the memory that holds blocks. Host memory is the only real implementation; there is none for GPUs.
 //!
-//! A [`Device`] opens one sparse [`Memory`] per arena. Which pages hold what is decided by the pure
-//! cache; who may touch them at a moment is decided by `Region`'s claims; the device only stores
-//! and hands back bytes. It must never know keys, domains or policies.
+//! A [`Device`] opens one sparse [`Memory`] per arena, and only stores and returns bytes. The cache core decides what each page
+//! holds, and `Region`'s claims decide who may access it.
 
 mod fake;
 mod host;
@@ -35,7 +34,7 @@ pub enum TierError {
         source: std::io::Error,
     },
     /// A range is not inside the memory: a broken invariant of the caller.
-    #[error("bytes {offset}..{offset}+{len} are not inside a memory of {size} bytes")]
+    #[error("bytes {offset}..{offset}+{len} are outside a memory region of {size} bytes")]
     OutOfRange {
         /// First byte.
         offset: u64,
@@ -60,8 +59,10 @@ impl TierError {
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Io { .. } => "check the limits on memory, open files and mappings of the process",
-            Self::OutOfRange { .. } => "this is a defect of the node: report it with the log",
+            Self::Io { .. } => {
+                "check the process's limits on memory, open files and memory mappings"
+            }
+            Self::OutOfRange { .. } => "this is a bug in the node: report it with the log",
         }
     }
 }

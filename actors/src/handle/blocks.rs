@@ -1,6 +1,4 @@
-//! Questions about blocks: how many are here, lend them, pin them, drop them.
-//!
-//! It must never know what a block holds.
+//! Block operations on the handle: count, lease, pin and remove.
 
 use futures::future::try_join_all;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome, Tips};
@@ -299,7 +297,7 @@ fn open(shard: &ShardPort, lent: LentBlock) -> Option<BlockLease> {
     match lent.open() {
         Ok(block) => block,
         Err(error) => {
-            shard.tier_failed("a block was not read", &error);
+            shard.tier_failed("failed to read a block", &error);
             None
         }
     }

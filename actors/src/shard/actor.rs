@@ -1,6 +1,4 @@
-//! The actor: one message, one or two events, one answer.
-//!
-//! It must never wait for anything once it runs.
+//! The shard actor: turns each message into one or two events and one response. Once running, it must never wait.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -273,7 +271,7 @@ fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reser
             state
                 .link
                 .port
-                .tier_failed("an arena was not opened", &error);
+                .tier_failed("failed to open an arena", &error);
             state.feed(Event::Abort { reservation });
             Reserved::NotAdmitted
         }

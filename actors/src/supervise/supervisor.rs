@@ -1,11 +1,10 @@
-//! The one supervisor there is: one for one, within a limit, then it dies itself.
+//! The supervisor: restarts children one-for-one, and fails itself when they exceed the restart limit.
 //!
 //! ```text
-//!   child dies ──► within the limit ──► wait (0, 10, 20 ... ms) ──► start it again, new boot id
+//!   child dies ──► within the limit ──► wait (0, 10, 20 ... ms) ──► restart it with a new boot id
 //!              └─► limit exceeded  ──► this supervisor fails; ractor kills the other children;
-//!                                      its parent starts it again, or, at the root, the node ends
+//!                                      its parent restarts it, or, at the root, the node stops
 //! ```
-//! It must never know what its children do.
 
 use std::time::Duration;
 
@@ -120,14 +119,14 @@ impl Household {
                     family.tree.ended(&path, ActorState::Stopped, &reason);
                     let limit = self.intensity.limit();
                     let reason = format!(
-                        "{path} died more than {} times within {} ms; the last time: {reason}",
+                        "{path} died more than {} times within {} ms; last failure: {reason}",
                         limit.restarts_max, limit.window_ms
                     );
                     family.tree.gave_up(&self.upbringing.path, &reason);
                     return Err(reason.into());
                 }
                 Verdict::Restart { after_ms: 0 } => {
-                    tracing::warn!(actor = path, reason, "actor died and is started again");
+                    tracing::warn!(actor = path, reason, "actor died; restarting it");
                     family.tree.ended(&path, ActorState::Restarting, &reason);
                     telemetry::restarted(spec.kind);
                     let cell = myself.get_cell();
@@ -141,7 +140,7 @@ impl Household {
                         actor = path,
                         reason,
                         after_ms,
-                        "actor died and will be back"
+                        "actor died; restarting it after a delay"
                     );
                     family.tree.ended(&path, ActorState::Restarting, &reason);
                     telemetry::restarted(spec.kind);
@@ -267,10 +266,10 @@ impl Actor for Supervisor {
                 .find(|cell| cell.get_id() == *id);
             if let Some(child) = child {
                 let stopped = child
-                    .stop_and_wait(Some("node stops".to_owned()), None)
+                    .stop_and_wait(Some("node stopping".to_owned()), None)
                     .await;
                 if stopped.is_err() {
-                    tracing::debug!(actor = spec.name, "was already stopping");
+                    tracing::debug!(actor = spec.name, "actor was already stopping");
                 }
             }
             let path = household.path_of(&spec.name);

@@ -1,7 +1,6 @@
-//! The supervision tree as operators see it: a table that supervisors write and anyone reads.
+//! The status of the supervision tree for operators: a table that supervisors write and any code can read.
 //!
-//! It must never be used to reach an actor; the chaos hooks below are the one exception, and they
-//! are compiled for tests only.
+//! It must not be used to reach an actor. The chaos hooks below are the one exception, and are compiled only for tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +89,11 @@ impl Tree {
 
     /// Notes that a supervisor gives up, and why. The root's reason is the node's.
     pub(crate) fn gave_up(&self, path: &str, reason: &str) {
-        tracing::error!(supervisor = path, reason, "supervisor gives up");
+        tracing::error!(
+            supervisor = path,
+            reason,
+            "supervisor reached its restart limit"
+        );
         let is_root = !path.contains('/');
         if is_root {
             *self.fatal.lock() = Some(reason.to_owned());

@@ -1,5 +1,4 @@
-//! Responsible for GDSF: uses times cost for each byte, on a floor that rises with every victim. It must never know when a
-//! block was used.
+//! The GDSF eviction policy: priority is frequency times cost per byte, plus a floor that rises with every eviction.
 //!
 //! # Source
 //! Cherkasova, "Improving WWW proxies performance with Greedy-Dual-Size-Frequency caching policy", HP Labs 1998.
@@ -13,7 +12,7 @@ use crate::slab::Slab;
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "gdsf",
-    summary: "Lowest uses times recompute cost a byte first, above a floor that rises with each victim.",
+    summary: "Evicts the lowest frequency times recompute cost per byte first, with an aging floor that rises on each eviction.",
     source: "Cherkasova, HP Labs 1998",
     make: |_| Box::new(Gdsf::new()),
 };

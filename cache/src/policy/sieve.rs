@@ -1,8 +1,8 @@
-//! Responsible for SIEVE: one queue, one hand, one bit a block. It must never know how often a block was used.
+//! The SIEVE eviction policy: one queue, one hand and one bit per block.
 //!
 //! # Source
-//! Zhang, Yang, Yue, Vigfusson, Rashmi, "SIEVE is simpler than LRU", NSDI 2024. It is not proof against scans, and on chains
-//! it does worse than LRU; it is here for comparison.
+//! Zhang, Yang, Yue, Vigfusson, Rashmi, "SIEVE is simpler than LRU", NSDI 2024. It is not scan-resistant and does worse than LRU
+//! on chains; it is included for comparison.
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::LOOK_MAX;
@@ -11,7 +11,7 @@ use crate::policy::{Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe,
 
 pub(super) static RECIPE: Recipe = Recipe {
     name: "sieve",
-    summary: "A hand moves from old to new over a queue and takes the first leaf not used since it passed.",
+    summary: "A hand sweeps a queue from old to new and evicts the first leaf not used since its last pass.",
     source: "Zhang, Yang, Yue, Vigfusson, Rashmi, NSDI 2024",
     make: |_| Box::new(Sieve::new()),
 };

@@ -1,6 +1,4 @@
-//! The opposite of a fault: a cluster under load on a machine whose every core is busy, in which nothing may change hands.
-//!
-//! Responsible for the busy cores and for noticing every change of leaders and owners. It must never excuse one.
+//! The false-failover test: a loaded cluster on a machine with every core busy. Any change of leader or slot owner fails it.
 
 use std::fs;
 use std::path::Path;
@@ -61,7 +59,7 @@ impl CalmReport {
         }
         if self.looks == 0 || self.unanswered * 2 > self.looks {
             return Some(format!(
-                "{} of {} looks were not answered",
+                "{} of {} polls were not answered",
                 self.unanswered, self.looks
             ));
         }
@@ -201,7 +199,7 @@ fn look(cluster: &TestCluster, clock: &Clock, seconds: u64, report: &mut CalmRep
         }
         thread::sleep(LOOK_EVERY);
     }
-    bail!("no node runs")
+    bail!("no node is running")
 }
 
 /// What is otherwise: epochs and terms only grow, so that a change and its undoing are seen too.
@@ -224,7 +222,7 @@ fn change(first: &View, now: &View) -> Option<String> {
         .map(|(was, is)| format!("{was:?} is {is:?}"))
         .next();
     let longer =
-        (first.ranges.len() != now.ranges.len()).then(|| "slots are cut otherwise".to_owned());
+        (first.ranges.len() != now.ranges.len()).then(|| "the slot ranges differ".to_owned());
     other.or(longer)
 }
 

@@ -1,6 +1,4 @@
-//! One node more: how many slots move, how evenly they lie afterwards, and what clients notice meanwhile.
-//!
-//! Responsible for the load, the clock of each answer and the arithmetic. It must never know how slots move.
+//! The scale-out test: adds a node under load, and measures the slots moved, the resulting balance and client latency.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -216,7 +214,7 @@ fn joined(cluster: &TestCluster, former: &[Job]) -> Result<()> {
             let mut jobs = cluster.jobs(0)?.into_iter();
             let is_new = |job: &Job| former.iter().all(|known| known.id != job.id);
             jobs.find(|job| job.kind == "join" && is_new(job))
-                .context("nobody joins")
+                .context("there is no join job")
         },
     )?;
     cluster.wait_job(0, &job.id)

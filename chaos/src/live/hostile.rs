@@ -1,7 +1,6 @@
-//! Everybody who must not come in, one after the other, and after each the proof that the cluster is as it was.
+//! The invalid-peer test: connects each kind of peer that must be rejected, and checks after each that the cluster is unchanged.
 //!
-//! Responsible for the rows and for looking at the cluster in between. Each row needs a word of refusal: silence where a code
-//! is promised fails.
+//! Each case needs an explicit rejection: it fails if an error code is expected and none arrives.
 
 mod frames;
 mod intruder;
@@ -124,10 +123,10 @@ impl Rows<'_> {
         for at in cluster.running() {
             let view = cluster.view(at)?;
             if view.members != self.before.members || view.leader != self.before.leader {
-                bail!("node {at} tells other members or another leader: {view:?}");
+                bail!("node {at} reports different members or a different leader: {view:?}");
             }
             if view.moved_since(&self.before) > 0 {
-                bail!("node {at} tells that slots moved");
+                bail!("node {at} reports that slots moved");
             }
             let door = self.stage.traffic(at, self.seed, SERVED_WITHIN)?;
             self.key += 1;
@@ -155,7 +154,10 @@ impl Rows<'_> {
 /// Resident memory of every node.
 fn resident(cluster: &TestCluster) -> Result<Vec<u64>> {
     let of = |at: usize| {
-        let pid = cluster.process(at)?.pid().context("a node does not run")?;
+        let pid = cluster
+            .process(at)?
+            .pid()
+            .context("a node is not running")?;
         let text = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = line
@@ -220,7 +222,7 @@ fn processes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
     for (name, what, certs, expected) in [
         (
             "strange",
-            "a node of a strange authority",
+            "a node from an unknown CA",
             &impostors.strange,
             STRANGE,
         ),
@@ -295,7 +297,7 @@ fn handshakes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
     let intruder = Intruder::new(&impostors.newcomer)?;
     let certificates: [(&str, Option<&Path>, &[&str]); 5] = [
         (
-            "TLS with a strange authority's certificate",
+            "TLS with a certificate from an unknown CA",
             Some(&impostors.strange),
             STRANGE,
         ),
@@ -385,10 +387,7 @@ fn floods(rows: &mut Rows<'_>, seed: u64) -> Result<()> {
             Err(_) => refused += 1,
         }
     }
-    let told = format!(
-        "{} connections that say nothing, {refused} refused",
-        open.len()
-    );
+    let told = format!("{} silent connections, {refused} refused", open.len());
     rows.note("a flood of silent connections", &told, &["connections"]);
     drop(open);
     rows.note("after the floods", "all as before", &["all as before"]);

@@ -1,6 +1,4 @@
-//! Records what live clients were told, and judges it: wrong bytes, and histories that no order explains.
-//!
-//! It must never know through which door an answer came.
+//! Records live clients' responses, and checks them for wrong bytes and for linearizability.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -136,7 +134,7 @@ impl Recorder {
             blocks_right: self.blocks_right.load(Ordering::Relaxed),
         };
         if verdict.acknowledged == 0 || verdict.found == 0 {
-            bail!("the run has shown nothing: {verdict:?}");
+            bail!("the run proves nothing: {verdict:?}");
         }
         Ok(verdict)
     }
@@ -179,7 +177,7 @@ mod tests {
                 .judge()
                 .unwrap_err()
                 .to_string()
-                .contains("shown nothing")
+                .contains("proves nothing")
         );
         record.call(1, 0, Op::Write(1), || Ok(Outcome::Done));
         record.call(1, 0, Op::Read, || Ok(Outcome::Value(Some(1))));

@@ -1,5 +1,4 @@
-//! Responsible for a sample as the blocks that a cache would hold, and blocks as arrays again. It must never know what is
-//! measured on them.
+//! Converts a sample to cache blocks, and blocks back to arrays.
 #![expect(
     clippy::as_conversions,
     reason = "byte counts, far below 2^52, become ratios"
@@ -291,7 +290,7 @@ fn load(dtype: Dtype, bytes: &[u8]) -> f32 {
 /// Why a sample cannot be cut in blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "heads, dimensions or tokens are more than a block's layout holds, or a block has no tokens"
+    "the number of heads, dimensions or tokens exceeds the limit of a block layout, or a block has no tokens"
 )]
 pub struct BlocksError;
 

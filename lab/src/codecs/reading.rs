@@ -1,8 +1,8 @@
-//! Responsible for a text as a real model reads it: the blocks of its first half, the queries that the second half asks of them, and how
-//! well that half is predicted once the blocks were stored and came back. It must never know codecs.
+//! Runs a real model on a text. It yields the blocks of the first half, the queries of the second half, and how well the second
+//! half is predicted after the blocks are encoded and decoded.
 //!
-//! Blocks are those that a node stores: cut by the engine, of all layers, in the layout that it names its keys with; and they come back
-//! into the engine as a node restores a prefix.
+//! The blocks are the same as a node stores: the engine cuts them, with all layers and in the layout that its keys are derived
+//! from. They are restored into the engine as a node restores a prefix.
 
 use serde::Serialize;
 use thiserror::Error;
@@ -255,7 +255,7 @@ impl Asked {
 pub enum ReadError {
     /// Too little of it: there must be a block to store, and as much behind it to predict.
     #[error(
-        "{tokens} tokens of the text can be read, but two blocks of {block_tokens} and one more token are {wanted}"
+        "only {tokens} tokens of the text are usable, but {wanted} are needed: two blocks of {block_tokens} and one more token"
     )]
     Short {
         /// Tokens within the text, the limit that was given and the model's context.
@@ -295,7 +295,7 @@ impl ReadError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Short { .. } => {
-                "give a longer text or a larger --text-tokens, or smaller blocks with --block-tokens"
+                "use a longer text, a larger --text-tokens or a smaller --block-tokens"
             }
             Self::Tokenize(error) => error.hint(),
             Self::Begin(error) => error.hint(),

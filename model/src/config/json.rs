@@ -1,8 +1,7 @@
-//! `config.json` of a Hugging Face folder, read with suspicion.
+//! Parses and validates the untrusted `config.json` of a Hugging Face model.
 //!
-//! Responsible for naming the file and the field of everything that is missing, impossible or not
-//! supported. Understands both generations of rotary settings: `rope_theta` with `rope_scaling`, and the
-//! `rope_parameters` of Transformers 5. Must never read weights.
+//! Every missing, invalid or unsupported value is reported with its file and field. Both forms of RoPE settings are supported:
+//! `rope_theta` with `rope_scaling`, and the `rope_parameters` of Transformers 5.
 
 mod rope;
 
@@ -277,7 +276,7 @@ impl Check {
             (given, _) => self.size("head_dim", given, limits::HEAD_SIZE)?,
         };
         if !size.is_multiple_of(2) {
-            let why = "it must be even, or it cannot be rotated".to_owned();
+            let why = "it must be even for RoPE".to_owned();
             return Err(self.bad("head_dim", size, why));
         }
         Ok(Heads { query, key, size })
@@ -319,7 +318,7 @@ impl Check {
             (Architecture::Llama | Architecture::Mistral, _) => Ok(vec![window; layers]),
             (_, Some(types)) => {
                 if types.len() != layers {
-                    let why = format!("it must have one item a layer, {layers}");
+                    let why = format!("it must have {layers} items, one per layer");
                     return Err(self.bad("layer_types", format!("{} items", types.len()), why));
                 }
                 types

@@ -1,4 +1,4 @@
-//! Responsible for what one event changes in a run. It must never outlive the event.
+//! Applies one event to a run.
 
 mod moves;
 
@@ -176,7 +176,7 @@ impl<'r> Turn<'r> {
         }
         if self.run.outputs_bytes > OUTPUTS_BYTES_MAX {
             return Err(too_large(format!(
-                "outputs together have {} bytes",
+                "the outputs total {} bytes",
                 self.run.outputs_bytes
             )));
         }
