@@ -19,11 +19,11 @@ use ultrakv_cluster_raft::ControlError;
 use ultrakv_cluster_raft::tenure::Tenures;
 use ultrakv_wire::NodeId;
 
-use crate::admin::report::Reported;
+use crate::admin::report::ReportSource;
 use crate::block::{Ack, BlockRouter, Exists};
 use crate::domains::UnknownService;
 use crate::entry::{EntryError, EntryFound, EntryOptions, EntryRouter};
-use crate::membership::{Directed, Phase};
+use crate::membership::{Phase, ReconcilerShared};
 use crate::rate::Rates;
 use crate::start::control::ControlRuntime;
 use crate::start::plan::ClusterPlan;
@@ -39,8 +39,8 @@ pub(crate) struct Inner {
     pub(crate) plan: ClusterPlan,
     pub(crate) cluster_name: Option<String>,
     pub(crate) node: Node,
-    pub(crate) directed: Arc<Directed>,
-    pub(crate) reported: Reported,
+    pub(crate) directed: Arc<ReconcilerShared>,
+    pub(crate) reported: ReportSource,
     pub(crate) tenures: Arc<Tenures>,
     pub(crate) entries: EntryRouter,
     pub(crate) blocks: BlockRouter,

@@ -20,7 +20,7 @@ use arc_swap::ArcSwap;
 use bootstrap::InitialMembers;
 pub(crate) use join::{Origin, Phase};
 use parking_lot::Mutex;
-use pins::Keeper;
+use pins::PinKeeper;
 pub(crate) use purge::{Leftovers, Purged};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -38,10 +38,10 @@ use ultrakv_wire::{Incarnation, NodeId};
 use crate::block::{BlockMover, Progress};
 use crate::domains::Domains;
 use crate::entry::{EntryHost, Roll, SlotWord};
-use crate::membership::layout::Surroundings;
+use crate::membership::layout::ClusterView;
 use crate::membership::worker::Failed;
-use crate::network::addresses::Book;
-use crate::network::dispatch::Lanes;
+use crate::network::addresses::PeerAddresses;
+use crate::network::dispatch::Transports;
 use crate::throttle::Throttle;
 
 /// A turn is taken at least this often.
@@ -55,8 +55,8 @@ const TOLD_MAX: usize = 2_048;
 /// Names are resolved again this often, for members that moved without a word.
 const RESOLVE_EVERY_MS: u64 = 5_000;
 
-/// What outlives the director's lives.
-pub(crate) struct Directed {
+/// State that survives restarts of the reconciler.
+pub(crate) struct ReconcilerShared {
     pub(crate) me: NodeId,
     pub(crate) boot: BootId,
     /// What this node tells of itself.
@@ -72,11 +72,11 @@ pub(crate) struct Directed {
     pub(crate) consensus: Consensus,
     pub(crate) cache: CacheHandle,
     pub(crate) host: EntryHost,
-    pub(crate) lanes: Option<Arc<Lanes>>,
-    pub(crate) control: Book,
-    pub(crate) bulk: Book,
+    pub(crate) lanes: Option<Arc<Transports>>,
+    pub(crate) control: PeerAddresses,
+    pub(crate) bulk: PeerAddresses,
     pub(crate) domains: Arc<ArcSwap<Domains>>,
-    pub(crate) surroundings: Surroundings,
+    pub(crate) surroundings: ClusterView,
     pub(crate) mover: Option<BlockMover>,
     /// What jobs let this node send.
     pub(crate) throttle: Arc<Throttle>,
@@ -93,7 +93,7 @@ pub(crate) struct Directed {
     pub(crate) entropy: Entropy,
 }
 
-impl Directed {
+impl ReconcilerShared {
     pub(crate) const fn life(&self) -> Incarnation {
         Incarnation {
             node: self.me,
@@ -102,9 +102,9 @@ impl Directed {
     }
 }
 
-/// One life of the director.
-struct Director {
-    directed: Arc<Directed>,
+/// One incarnation of the membership reconciler.
+struct Reconciler {
+    directed: Arc<ReconcilerShared>,
     /// The slots and members that the host has heard, and who lives.
     told: Option<(Slots, u64)>,
     roll: Option<Roll>,
@@ -115,16 +115,16 @@ struct Director {
     /// The revision of the metadata that a whole turn was taken for and left nothing to be done.
     settled: Option<u64>,
     /// Who looks after pins.
-    keeper: Keeper,
+    keeper: PinKeeper,
 }
 
 /// Takes turns until consensus has stopped for good.
-pub(crate) async fn run(directed: Arc<Directed>) -> Failed {
+pub(crate) async fn run(directed: Arc<ReconcilerShared>) -> Failed {
     let mut changes = directed.consensus.changes();
     let mut lives = directed.host.lives();
     let mut fatal = directed.consensus.fatal();
     let mut aside = directed.stepping_aside.subscribe();
-    let mut director = Director {
+    let mut director = Reconciler {
         directed,
         told: None,
         roll: None,
@@ -132,7 +132,7 @@ pub(crate) async fn run(directed: Arc<Directed>) -> Failed {
         resolving: None,
         members_revision: None,
         settled: None,
-        keeper: Keeper::default(),
+        keeper: PinKeeper::default(),
     };
     let mut due = tokio::time::interval(TURN_EVERY);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -158,7 +158,7 @@ pub(crate) async fn run(directed: Arc<Directed>) -> Failed {
     }
 }
 
-impl Director {
+impl Reconciler {
     /// One turn. While nothing but the directory's records changes, hundreds of times a second, only what the replicas have
     /// heard of the log goes on.
     async fn turn(&mut self) {
@@ -431,7 +431,7 @@ fn why_blocks_stay(progress: &Progress) -> String {
     }
 }
 
-impl Directed {
+impl ReconcilerShared {
     /// Has something agreed on that is proposed again by a later turn if it is not.
     async fn propose(&self, commands: Vec<Command>) {
         let deadline = self.clock.deadline(PROPOSE_WITHIN);

@@ -35,7 +35,7 @@ use ultrakv_config::Rate;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
-use self::local_bucket::{Known, Purses};
+use self::local_bucket::{Known, LocalBuckets};
 use self::meter::{Draw, Meter};
 use crate::handle::ClusterHandle;
 
@@ -80,9 +80,9 @@ impl From<Draw> for Allowance {
     }
 }
 
-/// What a node asks the lender.
+/// A request to borrow rate tokens from the owner of the client's slot.
 #[derive(Serialize, Deserialize)]
-struct Ask {
+struct LoanRequest {
     client: ClientKey,
     requests: u32,
     window_ms: u64,
@@ -104,7 +104,7 @@ struct Inner {
     callers: Callers,
     clock: Clock,
     meter: Mutex<Meter>,
-    purses: Mutex<Purses>,
+    purses: Mutex<LocalBuckets>,
     turns: Vec<tokio::sync::Mutex<()>>,
 }
 
@@ -128,7 +128,7 @@ impl Rates {
             consensus,
             callers,
             meter: Mutex::new(Meter::new(CLIENTS_MAX, seed)),
-            purses: Mutex::new(Purses::new(CLIENTS_MAX, seed)),
+            purses: Mutex::new(LocalBuckets::new(CLIENTS_MAX, seed)),
             turns: (0..TURNS).map(|_| tokio::sync::Mutex::default()).collect(),
         };
         Ok(Self {
@@ -167,7 +167,7 @@ impl Rates {
             message: error.to_string(),
             hint: "compare the versions of both nodes".to_owned(),
         };
-        let ask: Ask = parcel.header().map_err(malformed)?;
+        let ask: LoanRequest = parcel.header().map_err(malformed)?;
         let rate = Rate {
             requests: ask.requests,
             window: Duration::from_millis(ask.window_ms),
@@ -197,7 +197,7 @@ impl Rates {
         }
         let told = match lender {
             Some(lender) => {
-                let ask = Ask::new(client, rate, nodes, Some(used));
+                let ask = LoanRequest::new(client, rate, nodes, Some(used));
                 inner.ask(lender, &ask).await.ok()
             }
             None => None,
@@ -216,7 +216,7 @@ impl Rates {
     }
 }
 
-impl Ask {
+impl LoanRequest {
     fn new(client: &ClientKey, rate: Rate, borrowers: u32, used: Option<u32>) -> Self {
         Self {
             client: *client,
@@ -317,7 +317,7 @@ impl Inner {
         rate: Rate,
         nodes: u32,
     ) -> Option<Draw> {
-        let ask = Ask::new(client, rate, nodes, None);
+        let ask = LoanRequest::new(client, rate, nodes, None);
         let loan = self.ask(lender, &ask).await;
         let outcome = match &loan {
             Ok(Draw { taken: 0, .. }) => "refused",
@@ -331,7 +331,7 @@ impl Inner {
         loan.ok()
     }
 
-    async fn ask(&self, lender: NodeId, ask: &Ask) -> Result<Draw, String> {
+    async fn ask(&self, lender: NodeId, ask: &LoanRequest) -> Result<Draw, String> {
         let parcel = Parcel::new(Kind::Rate, ask, Bytes::new());
         let parcel = parcel.map_err(|error| error.to_string())?;
         let deadline = self.clock.deadline(ASK_WITHIN);

@@ -33,17 +33,17 @@ use ultrakv_cluster_transport::{
 };
 use ultrakv_wire::{Incarnation, NodeId};
 
-use crate::admin::report::Reported;
+use crate::admin::report::ReportSource;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports};
 use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, Tenured};
 use crate::handle::{ClusterHandle, Inner};
 use crate::membership;
-use crate::membership::layout::Surroundings;
+use crate::membership::layout::ClusterView;
 use crate::membership::proposals::{Records, SlotProposals};
 use crate::membership::worker::{Failed, duty};
-use crate::membership::{Directed, Origin, Phase};
-use crate::network::addresses::Book;
-use crate::network::dispatch::{Desks, Lanes, Nobody};
+use crate::membership::{Origin, Phase, ReconcilerShared};
+use crate::network::addresses::PeerAddresses;
+use crate::network::dispatch::{Handlers, NoPeers, Transports};
 use crate::rate::Rates;
 use crate::start::control::ControlRuntime;
 use crate::start::plan::{ClusterPlan, MemberPlan};
@@ -138,13 +138,13 @@ impl ClusterStartError {
     }
 }
 
-/// Who the node is, and how it reaches others.
-struct Outside {
+/// The node's identity and its connections to other nodes.
+struct NodeNetwork {
     me: NodeId,
-    lanes: Option<Arc<Lanes>>,
+    lanes: Option<Arc<Transports>>,
     callers: Callers,
-    control: Book,
-    bulk: Book,
+    control: PeerAddresses,
+    bulk: PeerAddresses,
     addresses: Addresses,
     cluster_name: Option<ClusterName>,
     throttle: Arc<Throttle>,
@@ -155,8 +155,8 @@ pub(crate) async fn start(
     plan: ClusterPlan,
     node: &Node,
 ) -> Result<ClusterHandle, ClusterStartError> {
-    let desks = Arc::new(Desks::default());
-    let Agreement {
+    let desks = Arc::new(Handlers::default());
+    let ControlPlane {
         control,
         outside,
         consensus,
@@ -172,7 +172,7 @@ pub(crate) async fn start(
     let entries = EntryRouter::new(&host);
     let _ = desks.entries.set((entries.clone(), host.clone()));
 
-    let surroundings = Surroundings {
+    let surroundings = ClusterView {
         consensus: consensus.clone(),
         domains: Arc::default(),
         lanes: outside.lanes.clone(),
@@ -189,7 +189,7 @@ pub(crate) async fn start(
         let _ = desks.mesh.set(mesh.clone());
     }
     let cluster_name = outside.cluster_name.as_ref().map(ToString::to_string);
-    let directed = Arc::new(Directed {
+    let directed = Arc::new(ReconcilerShared {
         mesh,
         ..directed(&plan, node, outside, host, surroundings, mover)
     });
@@ -228,10 +228,10 @@ pub(crate) async fn start(
     Ok(handle)
 }
 
-/// What a node agrees with others by.
-struct Agreement {
+/// The control plane of a node: its threads, network, Raft, tenures and rate limiter.
+struct ControlPlane {
     control: ControlRuntime,
-    outside: Outside,
+    outside: NodeNetwork,
     consensus: Consensus,
     tenures: Arc<Tenures>,
     rates: Rates,
@@ -243,8 +243,8 @@ struct Agreement {
 async fn agree(
     plan: &ClusterPlan,
     node: &Node,
-    desks: &Arc<Desks>,
-) -> Result<Agreement, ClusterStartError> {
+    desks: &Arc<Handlers>,
+) -> Result<ControlPlane, ClusterStartError> {
     let panicked = || ClusterStartError::Panicked;
     let control = ControlRuntime::start().map_err(ClusterStartError::Threads)?;
     let outside = {
@@ -271,7 +271,7 @@ async fn agree(
     let callers = Arc::clone(&outside.callers);
     let rates = Rates::new(consensus.clone(), callers, node.entropy())?;
     let _ = desks.rates.set(rates.clone());
-    Ok(Agreement {
+    Ok(ControlPlane {
         control,
         outside,
         consensus,
@@ -288,8 +288,8 @@ fn reported(
     consensus: &Consensus,
     tenures: &Arc<Tenures>,
     mover: Option<&BlockMover>,
-) -> Reported {
-    Reported {
+) -> ReportSource {
+    ReportSource {
         boot: node.boot_id(),
         name: plan.node_name.clone(),
         version: plan.version.clone(),
@@ -302,7 +302,7 @@ fn reported(
 }
 
 /// The mesh of actors, where there are others.
-fn mesh(node: &Node, outside: &Outside, reported: &Reported) -> Option<Mesh> {
+fn mesh(node: &Node, outside: &NodeNetwork, reported: &ReportSource) -> Option<Mesh> {
     let cluster = outside.cluster_name.clone()?;
     Some(Mesh::new(MeshPlan {
         cluster,
@@ -317,7 +317,7 @@ fn mesh(node: &Node, outside: &Outside, reported: &Reported) -> Option<Mesh> {
 fn entry_host(
     plan: &ClusterPlan,
     node: &Node,
-    outside: &Outside,
+    outside: &NodeNetwork,
     proposals: &Arc<SlotProposals>,
     tenures: &Tenures,
 ) -> EntryHost {
@@ -326,7 +326,7 @@ fn entry_host(
         clock: node.clock().clone(),
         callers: Arc::clone(&outside.callers),
         proposer: Arc::<SlotProposals>::clone(proposals),
-        tenure: Arc::new(Held(tenures.cell())),
+        tenure: Arc::new(NodeTenure(tenures.cell())),
         throttle: Arc::clone(&outside.throttle),
     };
     let mut host = HostPlan::of(outside.me);
@@ -346,13 +346,13 @@ fn entry_host(
 fn directed(
     plan: &ClusterPlan,
     node: &Node,
-    outside: Outside,
+    outside: NodeNetwork,
     host: EntryHost,
-    surroundings: Surroundings,
+    surroundings: ClusterView,
     mover: Option<BlockMover>,
-) -> Directed {
+) -> ReconcilerShared {
     let member = plan.member.as_ref();
-    Directed {
+    ReconcilerShared {
         me: outside.me,
         boot: node.boot_id(),
         initial_members: OnceLock::new(),
@@ -386,15 +386,15 @@ fn directed(
 fn reach_out(
     member: Option<&MemberPlan>,
     node: &Node,
-    desks: &Arc<Desks>,
+    desks: &Arc<Handlers>,
     doors: &Handle,
-) -> Result<Outside, ClusterStartError> {
-    let (control, bulk) = (Book::default(), Book::default());
+) -> Result<NodeNetwork, ClusterStartError> {
+    let (control, bulk) = (PeerAddresses::default(), PeerAddresses::default());
     let Some(member) = member else {
-        return Ok(Outside {
+        return Ok(NodeNetwork {
             me: NodeId::draw(node.entropy())?,
             lanes: None,
-            callers: Arc::new(Nobody),
+            callers: Arc::new(NoPeers),
             control,
             bulk,
             addresses: Addresses::default(),
@@ -405,7 +405,7 @@ fn reach_out(
     let credentials = Credentials::load(&member.certs, node.clock().unix())?;
     let identity = Identity::new(&credentials)?;
     let (me, cluster_name) = (identity.node(), identity.cluster().clone());
-    let responder: Arc<dyn Responder> = Arc::<Desks>::clone(desks);
+    let responder: Arc<dyn Responder> = Arc::<Handlers>::clone(desks);
     let quic = QuicPlan {
         identity: identity.clone(),
         boot: node.boot_id(),
@@ -443,10 +443,10 @@ fn reach_out(
         bulk: told(&member.bulk_advertise, blocks.local_addr()),
         door: member.client_address.clone(),
     };
-    let lanes = Arc::new(Lanes { quic, bulk: blocks });
-    Ok(Outside {
+    let lanes = Arc::new(Transports { quic, bulk: blocks });
+    Ok(NodeNetwork {
         me,
-        callers: Arc::<Lanes>::clone(&lanes),
+        callers: Arc::<Transports>::clone(&lanes),
         lanes: Some(lanes),
         control,
         bulk,
@@ -456,7 +456,7 @@ fn reach_out(
     })
 }
 
-fn consensus_plan(plan: &ClusterPlan, node: &Node, outside: &Outside) -> ConsensusPlan {
+fn consensus_plan(plan: &ClusterPlan, node: &Node, outside: &NodeNetwork) -> ConsensusPlan {
     let member = plan.member.as_ref();
     ConsensusPlan {
         node: outside.me,
@@ -483,7 +483,12 @@ pub(crate) fn log_folder(data: &Path) -> PathBuf {
 }
 
 /// What this node tells of itself.
-fn about(plan: &ClusterPlan, node: &Node, outside: &Outside, consensus: &Consensus) -> MemberJoin {
+fn about(
+    plan: &ClusterPlan,
+    node: &Node,
+    outside: &NodeNetwork,
+    consensus: &Consensus,
+) -> MemberJoin {
     let cache = node.cache();
     MemberJoin {
         node: outside.me,
@@ -512,8 +517,8 @@ fn about(plan: &ClusterPlan, node: &Node, outside: &Outside, consensus: &Consens
 fn block_parts(
     plan: &ClusterPlan,
     node: &Node,
-    outside: &Outside,
-    surroundings: &Surroundings,
+    outside: &NodeNetwork,
+    surroundings: &ClusterView,
 ) -> BlockParts {
     let options = plan
         .member
@@ -551,10 +556,10 @@ pub fn block_reports(shards: usize) -> Arc<BlockReports> {
     Arc::new(BlockReports::new(shards, Tier::Host, waiting_max))
 }
 
-/// The tenure as the entries' host asks for it.
-struct Held(Arc<TenureCell>);
+/// The node's tenure, as the entry host checks it.
+struct NodeTenure(Arc<TenureCell>);
 
-impl Tenured for Held {
+impl Tenured for NodeTenure {
     fn is_held(&self) -> bool {
         self.0.is_held()
     }
@@ -568,14 +573,14 @@ fn proposing(consensus: &Consensus, proposals: &Arc<SlotProposals>) -> ChildSpec
     })
 }
 
-fn directing(directed: &Arc<Directed>) -> ChildSpec {
+fn directing(directed: &Arc<ReconcilerShared>) -> ChildSpec {
     let directed = Arc::clone(directed);
     duty("membership", "MembershipActor", move || {
         membership::run(Arc::clone(&directed))
     })
 }
 
-fn stewarding(plan: &ClusterPlan, node: &Node, directed: &Arc<Directed>) -> ChildSpec {
+fn stewarding(plan: &ClusterPlan, node: &Node, directed: &Arc<ReconcilerShared>) -> ChildSpec {
     let rules = plan
         .member
         .as_ref()
@@ -587,7 +592,7 @@ fn stewarding(plan: &ClusterPlan, node: &Node, directed: &Arc<Directed>) -> Chil
 }
 
 /// Looks after the cluster while this node leads it.
-async fn steward(rules: StewardRules, node: Node, directed: Arc<Directed>) -> Failed {
+async fn steward(rules: StewardRules, node: Node, directed: Arc<ReconcilerShared>) -> Failed {
     let consensus = &directed.consensus;
     let mut changes = consensus.changes();
     let mut present: Option<(u64, Steward)> = None;

@@ -35,7 +35,7 @@ pub use batch::{
     decode,
 };
 pub use freeze::{Freeze, FreezeBusy};
-use incarnation::Lives;
+use incarnation::Incarnations;
 pub use incarnation::{LIVES_MAX, Life};
 pub use key::{Accept, DirectoryKey, Form, Place, Tier};
 use parking_lot::{Mutex, RwLock};
@@ -64,7 +64,7 @@ struct Cell {
 pub struct Directory {
     cells: Box<[Cell]>,
     /// Read by every lookup; written only when a life begins or ends, never by an ordinary report.
-    lives: RwLock<Lives>,
+    lives: RwLock<Incarnations>,
     writer: Mutex<Writer>,
 }
 
@@ -96,12 +96,18 @@ impl Directory {
     /// replicated configuration, not into a node's.
     #[must_use]
     pub fn new(bytes_max: u64) -> Arc<Self> {
-        Arc::new(Self::of(Lives::new(), Writer::new(bytes_max), |_| {
-            Partition::new()
-        }))
+        Arc::new(Self::of(
+            Incarnations::new(),
+            Writer::new(bytes_max),
+            |_| Partition::new(),
+        ))
     }
 
-    fn of(lives: Lives, writer: Writer, mut partition: impl FnMut(u16) -> Partition) -> Self {
+    fn of(
+        lives: Incarnations,
+        writer: Writer,
+        mut partition: impl FnMut(u16) -> Partition,
+    ) -> Self {
         let cells = (0..SLOT_COUNT).map(|slot| Cell {
             partition: RwLock::new(partition(slot)),
         });

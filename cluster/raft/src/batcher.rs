@@ -32,8 +32,8 @@ const COMMAND_BYTES: usize = 512;
 
 pub(super) type Answer = Result<Vec<Outcome>, ControlError>;
 
-/// What became of one command.
-enum Fate {
+/// The result of one proposed command.
+enum CommandResult {
     Done(Outcome),
     /// It never reached the log.
     Not(ControlError),
@@ -42,7 +42,7 @@ enum Fate {
 }
 
 struct JobState {
-    fates: Vec<Option<Fate>>,
+    fates: Vec<Option<CommandResult>>,
     left: usize,
     is_taken: bool,
     is_gone: bool,
@@ -67,7 +67,7 @@ impl Job {
         state.is_gone
     }
 
-    fn settle(&self, place: usize, fate: Fate) {
+    fn settle(&self, place: usize, fate: CommandResult) {
         let mut state = self.0.lock();
         let Some(slot) = state.fates.get_mut(place).filter(|slot| slot.is_none()) else {
             return;
@@ -85,18 +85,18 @@ impl Job {
 }
 
 /// All done, or certainly none done, or not known.
-fn sum(fates: Vec<Option<Fate>>) -> Answer {
+fn sum(fates: Vec<Option<CommandResult>>) -> Answer {
     let mut outcomes = Vec::with_capacity(fates.len());
     let (mut refused, count) = (None, fates.len());
     let mut refusals = 0;
     for fate in fates {
         match fate {
-            Some(Fate::Done(outcome)) => outcomes.push(outcome),
-            Some(Fate::Not(error)) => {
+            Some(CommandResult::Done(outcome)) => outcomes.push(outcome),
+            Some(CommandResult::Not(error)) => {
                 refusals += 1;
                 refused = Some(error);
             }
-            Some(Fate::Unknown) | None => return Err(ControlError::Unknown),
+            Some(CommandResult::Unknown) | None => return Err(ControlError::Unknown),
         }
     }
     match refused {
@@ -113,14 +113,14 @@ struct Claim {
 }
 
 impl Claim {
-    fn settle(self, fate: Fate) {
+    fn settle(self, fate: CommandResult) {
         self.job.settle(self.place, fate);
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.job.settle(self.place, Fate::Unknown);
+        self.job.settle(self.place, CommandResult::Unknown);
     }
 }
 
@@ -243,21 +243,22 @@ impl Queue {
         };
         let waiting = std::mem::replace(&mut *self.waiting.lock(), closed);
         for item in waiting.control.into_iter().chain(waiting.records) {
-            item.claim.settle(Fate::Not(ControlError::Unavailable));
+            item.claim
+                .settle(CommandResult::Not(ControlError::Unavailable));
         }
     }
 }
 
 /// A log item that is being filled.
 #[derive(Default)]
-struct Filling {
+struct PendingItem {
     builder: EntryBuilder,
     /// Whose commands are in it, in the order in which they were pushed.
     claims: Vec<Claim>,
     is_full: bool,
 }
 
-impl Filling {
+impl PendingItem {
     /// Fills it from what waits.
     fn fill(&mut self, queue: &Queue) {
         let mut waiting = queue.waiting.lock();
@@ -268,7 +269,8 @@ impl Filling {
             if self.builder.push(&item.command) {
                 self.claims.push(item.claim);
             } else if self.builder.is_empty() {
-                item.claim.settle(Fate::Not(ControlError::TooLarge));
+                item.claim
+                    .settle(CommandResult::Not(ControlError::TooLarge));
             } else {
                 self.is_full = true;
                 waiting.unpop(item);
@@ -281,7 +283,7 @@ impl Filling {
 /// Proposes what waits, for as long as the node lives.
 pub(super) async fn run(raft: Raft<RaftTypes>, queue: Arc<Queue>) {
     let mut flight = FuturesUnordered::new();
-    let mut filling = Filling::default();
+    let mut filling = PendingItem::default();
     loop {
         filling.fill(&queue);
         let is_eager = flight.len() < EAGER_MAX || filling.is_full;
@@ -300,7 +302,7 @@ pub(super) async fn run(raft: Raft<RaftTypes>, queue: Arc<Queue>) {
 }
 
 /// Gives one log item to consensus; what remains is to wait for what becomes of it.
-async fn propose(raft: &Raft<RaftTypes>, filling: Filling) -> impl Future<Output = ()> + use<> {
+async fn propose(raft: &Raft<RaftTypes>, filling: PendingItem) -> impl Future<Output = ()> + use<> {
     let (bytes, order) = filling.builder.finish();
     metrics::counter!("ultrakv_raft_entries_proposed_total").increment(1);
     metrics::counter!("ultrakv_raft_commands_proposed_total")
@@ -320,7 +322,7 @@ async fn propose(raft: &Raft<RaftTypes>, filling: Filling) -> impl Future<Output
     async move {
         let fates = match given {
             Ok((answer, trace)) => fates(answer.await.ok(), &trace, order.len()),
-            Err(error) => all(order.len(), || Fate::Not(error.clone())),
+            Err(error) => all(order.len(), || CommandResult::Not(error.clone())),
         };
         for (pushed, fate) in order.into_iter().zip(fates) {
             if let Some(claim) = claims.get_mut(pushed).and_then(Option::take) {
@@ -330,23 +332,27 @@ async fn propose(raft: &Raft<RaftTypes>, filling: Filling) -> impl Future<Output
     }
 }
 
-fn all(count: usize, fate: impl Fn() -> Fate) -> Vec<Fate> {
+fn all(count: usize, fate: impl Fn() -> CommandResult) -> Vec<CommandResult> {
     (0..count).map(|_| fate()).collect()
 }
 
 /// The fates of an item's commands, in their order in it.
-fn fates(written: Option<ClientWriteResult<RaftTypes>>, trace: &Traced, count: usize) -> Vec<Fate> {
+fn fates(
+    written: Option<ClientWriteResult<RaftTypes>>,
+    trace: &Traced,
+    count: usize,
+) -> Vec<CommandResult> {
     match written {
         Some(Ok(response)) => match registry::outcomes(&response.data.0) {
             Some(outcomes) if outcomes.len() == count => {
-                outcomes.into_iter().map(Fate::Done).collect()
+                outcomes.into_iter().map(CommandResult::Done).collect()
             }
-            _ => all(count, || Fate::Unknown),
+            _ => all(count, || CommandResult::Unknown),
         },
         Some(Err(_)) if !trace.is_logged() => all(count, || {
-            Fate::Not(ControlError::NotLeader { leader: None })
+            CommandResult::Not(ControlError::NotLeader { leader: None })
         }),
-        _ => all(count, || Fate::Unknown),
+        _ => all(count, || CommandResult::Unknown),
     }
 }
 
@@ -356,11 +362,11 @@ mod tests {
 
     use super::*;
 
-    fn fate(done: bool) -> Option<Fate> {
+    fn fate(done: bool) -> Option<CommandResult> {
         Some(if done {
-            Fate::Done(Outcome::Applied(Done::Set))
+            CommandResult::Done(Outcome::Applied(Done::Set))
         } else {
-            Fate::Not(ControlError::Busy)
+            CommandResult::Not(ControlError::Busy)
         })
     }
 
@@ -372,7 +378,7 @@ mod tests {
             sum(vec![fate(false), fate(true)]),
             Err(ControlError::Unknown)
         );
-        for other in [Some(Fate::Unknown), None] {
+        for other in [Some(CommandResult::Unknown), None] {
             assert_eq!(sum(vec![fate(false), other]), Err(ControlError::Unknown));
         }
     }
@@ -386,7 +392,7 @@ mod tests {
         let left = queue.push(vec![raise.clone()]).unwrap();
         assert_eq!(left.leave(), ControlError::Deadline);
         let late = queue.push(vec![raise]).unwrap();
-        let mut filling = Filling::default();
+        let mut filling = PendingItem::default();
         filling.fill(&queue);
         assert_eq!(filling.claims.len(), 2, "one control command, one batch");
         assert!(filling.is_full && Arc::ptr_eq(&filling.claims[0].job, &late.job));
@@ -401,7 +407,7 @@ mod tests {
         let taken = (0..10_000).take_while(|_| queue.push(vec![records()]).is_ok());
         let taken = taken.count();
         assert!((500..600).contains(&taken), "{taken}");
-        let mut filling = Filling::default();
+        let mut filling = PendingItem::default();
         filling.fill(&queue);
         assert!(queue.push(vec![records()]).is_ok(), "there is room again");
     }
@@ -411,7 +417,7 @@ mod tests {
         let queue = Queue::default();
         let raise = || Command::VersionRaise { from: 1, to: 2 };
         let mut taken = queue.push(vec![raise()]).unwrap();
-        let mut filling = Filling::default();
+        let mut filling = PendingItem::default();
         filling.fill(&queue);
         let mut waiting = queue.push(vec![raise()]).unwrap();
         drop(filling);

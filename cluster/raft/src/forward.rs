@@ -30,9 +30,9 @@ const LATE: Duration = Duration::from_millis(100);
 /// Of the time that a caller has, what the way back may take.
 const WAY_BACK_MS: u64 = 10;
 
-/// What the leader is asked.
+/// A request forwarded to another node, usually the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum Ask {
+enum ForwardRequest {
     /// To agree on the commands in the payload.
     Propose,
     /// Up to where a reader who asks now must have applied.
@@ -52,7 +52,7 @@ enum Ask {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct ForwardHead {
-    ask: Ask,
+    ask: ForwardRequest,
     /// How long the caller waits, in milliseconds.
     within_ms: u64,
 }
@@ -171,7 +171,7 @@ impl Consensus {
             let asked = match self.leader() {
                 Some(leader) if leader == self.node() => self.read_point_here(deadline).await,
                 Some(leader) => {
-                    let reply = self.ask(leader, Ask::ReadPoint, Bytes::new(), deadline);
+                    let reply = self.ask(leader, ForwardRequest::ReadPoint, Bytes::new(), deadline);
                     match reply.await {
                         Ok((Reply::ReadPoint(index), _)) => Ok(index),
                         other => Err(failure(other)),
@@ -224,7 +224,7 @@ impl Consensus {
             let joined = match to {
                 Some(to) if to == self.node() => self.admit(about.clone(), known, deadline).await,
                 Some(to) => {
-                    let ask = Ask::Join {
+                    let ask = ForwardRequest::Join {
                         about: Box::new(about.clone()),
                         known,
                         is_passed_on: false,
@@ -300,7 +300,10 @@ impl Consensus {
         node: NodeId,
         deadline: Deadline,
     ) -> Result<Standing, ControlError> {
-        match self.ask(node, Ask::Standing, Bytes::new(), deadline).await {
+        match self
+            .ask(node, ForwardRequest::Standing, Bytes::new(), deadline)
+            .await
+        {
             Ok((Reply::Standing(standing), _)) => Ok(standing),
             other => Err(failure(other)),
         }
@@ -320,7 +323,7 @@ impl Consensus {
             return Err(ControlError::TooLarge);
         }
         match self
-            .ask(leader, Ask::Propose, payload.into(), deadline)
+            .ask(leader, ForwardRequest::Propose, payload.into(), deadline)
             .await
         {
             Ok((Reply::Outcomes, payload)) => {
@@ -333,7 +336,7 @@ impl Consensus {
     async fn ask(
         &self,
         leader: NodeId,
-        ask: Ask,
+        ask: ForwardRequest,
         payload: Bytes,
         deadline: Deadline,
     ) -> Result<(Reply, Bytes), ControlError> {
@@ -407,7 +410,7 @@ impl Consensus {
         let within_ms = head.within_ms.saturating_sub(WAY_BACK_MS);
         let deadline = self.clock().deadline(Duration::from_millis(within_ms));
         let (reply, payload) = match head.ask {
-            Ask::Propose => match rmp_serde::from_slice(&parcel.payload) {
+            ForwardRequest::Propose => match rmp_serde::from_slice(&parcel.payload) {
                 Ok(commands) => match self.propose_here(commands, deadline).await {
                     Ok(outcomes) => match rmp_serde::to_vec(&outcomes) {
                         Ok(outcomes) => (Reply::Outcomes, outcomes.into()),
@@ -417,15 +420,15 @@ impl Consensus {
                 },
                 Err(_) => (Reply::Failed(ControlError::TooLarge), Bytes::new()),
             },
-            Ask::ReadPoint => {
+            ForwardRequest::ReadPoint => {
                 let index = self.read_point_here(deadline).await;
                 (
                     index.map_or_else(Reply::Failed, Reply::ReadPoint),
                     Bytes::new(),
                 )
             }
-            Ask::Standing => (Reply::Standing(self.own_standing()), Bytes::new()),
-            Ask::Join {
+            ForwardRequest::Standing => (Reply::Standing(self.own_standing()), Bytes::new()),
+            ForwardRequest::Join {
                 about,
                 known,
                 is_passed_on,
@@ -457,7 +460,7 @@ impl Consensus {
         match self.leader() {
             Some(leader) if leader == self.node() => self.admit(about, known, deadline).await,
             Some(leader) if !is_passed_on => {
-                let ask = Ask::Join {
+                let ask = ForwardRequest::Join {
                     about: Box::new(about),
                     known,
                     is_passed_on: true,

@@ -27,13 +27,13 @@ use super::forward::Standing;
 use super::log::{Disk, LogError, LogStore, MemoryDisk};
 use super::loops::Loops;
 use super::machine::Feeder;
-use super::network::{Heard, Network, Ways};
+use super::network::{ClientContext, LastResponses, Network};
 use super::registry::{Published, Registry};
 use super::rpc::refuse;
 use super::status::RaftStatus;
 use super::timing::{RaftTiming, SnapshotRules, VoterRules, micros};
 use super::types::{Addresses, Batch, RaftId, RaftTypes};
-use super::votes::VoteBook;
+use super::votes::VoteGuard;
 
 /// Where logs, votes and snapshots are.
 #[derive(Clone)]
@@ -122,14 +122,14 @@ impl ConsensusError {
 pub(super) struct Inner {
     pub(super) id: RaftId,
     pub(super) raft: Raft<RaftTypes>,
-    pub(super) ways: Arc<Ways>,
+    pub(super) ways: Arc<ClientContext>,
     pub(super) published: Arc<Published>,
     pub(super) queue: Arc<Queue>,
     pub(super) timing: RaftTiming,
     pub(super) snapshots: SnapshotRules,
     pub(super) rules: VoterRules,
     /// To whom this member gives no vote; held while a vote is cast.
-    pub(super) votes: tokio::sync::Mutex<VoteBook>,
+    pub(super) votes: tokio::sync::Mutex<VoteGuard>,
     /// Who is no member and last spoke to a disk that this node had before, and when.
     pub(super) stranger: Mutex<Option<(NodeId, u64)>>,
     /// One snapshot is received at a time.
@@ -231,13 +231,13 @@ impl Consensus {
         let config = config.map_err(|error| ConsensusError::Timing {
             reason: error.to_string(),
         })?;
-        let ways = Arc::new(Ways {
+        let ways = Arc::new(ClientContext {
             me: id,
             callers: plan.callers,
             clock: plan.clock,
             heartbeat: plan.timing.heartbeat,
             is_muted: AtomicBool::new(false),
-            heard: Heard::default(),
+            heard: LastResponses::default(),
         });
         // Read before the library begins: what a former life promised may rest on this member until then.
         let bound_us = if is_pristine {
@@ -257,7 +257,7 @@ impl Consensus {
             timing: plan.timing,
             snapshots: plan.snapshots,
             rules: plan.voters,
-            votes: tokio::sync::Mutex::new(VoteBook::new(
+            votes: tokio::sync::Mutex::new(VoteGuard::new(
                 bound_us,
                 micros(plan.timing.election_max),
             )),

@@ -11,8 +11,8 @@ use openraft::{ChangeMembers, ServerState};
 use super::handle::{Consensus, Inner};
 use super::timing::micros;
 use super::types::{Addresses, RaftId};
-use super::voters::{self, Scene, Seen, Step};
-use super::watchdog::{Sight, Watchdog};
+use super::voters::{self, LeaderView, MemberView, Step};
+use super::watchdog::{Observation, Watchdog};
 
 /// A change of members that takes longer is looked at anew; it may still come to its end.
 const CHANGE_MAX: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ impl Inner {
                 return self.give_up(fatal.to_string());
             }
             let leads = seen.state == ServerState::Leader;
-            let sight = Sight {
+            let sight = Observation {
                 term: leads.then_some(seen.current_term),
                 has_peers: seen.membership_config.membership().voter_ids().count() > 1,
                 acked_before_us: seen
@@ -172,7 +172,7 @@ impl Consensus {
         }
     }
 
-    fn scene(&self, since_us: u64) -> Scene {
+    fn scene(&self, since_us: u64) -> LeaderView {
         let rules = self.inner.rules;
         let metrics = self.inner.raft.metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
@@ -187,7 +187,7 @@ impl Consensus {
             let lags = matched.is_none_or(|matched| last.saturating_sub(matched) > rules.lag_max);
             let is_heard =
                 heard_us.is_some() && silent_us < micros(self.inner.timing.election_max) * 2;
-            Seen {
+            MemberView {
                 id: *id,
                 is_dead: !is_me && silent_us >= micros(rules.dead_after),
                 is_caught_up: is_me || is_heard && !lags,
@@ -198,7 +198,7 @@ impl Consensus {
             node,
             disk: record.disk,
         });
-        Scene {
+        LeaderView {
             me: self.inner.id,
             configs: membership.get_joint_config().clone(),
             known: known.collect(),

@@ -35,11 +35,11 @@ const OPEN_MAX: Duration = Duration::from_secs(5);
 type RpcError = RPCError<RaftId, Addresses, RaftError<RaftId>>;
 type SnapshotFailure = StreamingError<RaftTypes, Fatal<RaftId>>;
 
-/// When each member last answered its leader here.
+/// When each member last responded to this node as its leader.
 #[derive(Debug, Default)]
-pub(super) struct Heard(Mutex<BTreeMap<RaftId, u64>>);
+pub(super) struct LastResponses(Mutex<BTreeMap<RaftId, u64>>);
 
-impl Heard {
+impl LastResponses {
     fn note(&self, member: RaftId, now_us: u64) {
         self.0.lock().insert(member, now_us);
     }
@@ -53,33 +53,33 @@ impl Heard {
     }
 }
 
-/// What all ways to other members share.
-pub(super) struct Ways {
+/// State shared by the Raft clients of all other members.
+pub(super) struct ClientContext {
     pub(super) me: RaftId,
     pub(super) callers: Callers,
     pub(super) clock: Clock,
     pub(super) heartbeat: Duration,
     /// While it is set this member says nothing as a leader, so that those who hear it may elect another one.
     pub(super) is_muted: AtomicBool,
-    pub(super) heard: Heard,
+    pub(super) heard: LastResponses,
 }
 
 /// Makes the ways to other members.
-pub(super) struct Network(pub(super) Arc<Ways>);
+pub(super) struct Network(pub(super) Arc<ClientContext>);
 
-/// The way to one member.
-pub(super) struct Way {
+/// The Raft RPC client for one member.
+pub(super) struct RaftClient {
     target: RaftId,
-    ways: Arc<Ways>,
+    ways: Arc<ClientContext>,
     /// Bytes of one message: halved when it was too much for the time that a message has, doubled when it was not.
     bytes_max: usize,
 }
 
 impl RaftNetworkFactory<RaftTypes> for Network {
-    type Network = Way;
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: RaftId, _node: &Addresses) -> Way {
-        Way {
+    async fn new_client(&mut self, target: RaftId, _node: &Addresses) -> RaftClient {
+        RaftClient {
             target,
             ways: Arc::clone(&self.0),
             bytes_max: APPEND_BYTES_MAX,
@@ -96,7 +96,7 @@ fn unread(error: &WireError) -> RpcError {
     Unreachable::new(error).into()
 }
 
-impl Way {
+impl RaftClient {
     /// Asks within nine tenths of the time after which the library gives up, so that the reason is seen here.
     async fn call(&self, parcel: Parcel, option: &RPCOption) -> Result<Parcel, PeerError> {
         let ways = &self.ways;
@@ -202,7 +202,7 @@ async fn read_piece(file: &mut File) -> std::io::Result<Bytes> {
     Ok(piece.freeze())
 }
 
-impl RaftNetwork<RaftTypes> for Way {
+impl RaftNetwork<RaftTypes> for RaftClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<RaftTypes>,

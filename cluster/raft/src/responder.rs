@@ -42,10 +42,10 @@ fn on_disk(error: &std::io::Error) -> Refused {
     )
 }
 
-/// A file that goes when nobody took it.
-struct Aside(Option<PathBuf>);
+/// Deletes a temporary file on drop, unless its path was taken out.
+struct TempFileGuard(Option<PathBuf>);
 
-impl Drop for Aside {
+impl Drop for TempFileGuard {
     fn drop(&mut self) {
         if let Some(path) = self.0.take() {
             // A start removes what is left of it.
@@ -170,7 +170,7 @@ impl Inner {
         })?;
         let file = self.raft.begin_receiving_snapshot().await;
         let file = file.map_err(|error| stopped(&error))?;
-        let mut aside = Aside(Some(file.path().to_owned()));
+        let mut aside = TempFileGuard(Some(file.path().to_owned()));
         receive(&file, head.file_bytes, stream).await?;
         let (checked, meta) = (SnapshotFile::clone(&file), head.meta.clone());
         tokio::task::spawn_blocking(move || check(&checked, &meta))
@@ -185,7 +185,7 @@ impl Inner {
         let done = self.raft.install_full_snapshot(head.vote, snapshot).await;
         let done = done.map_err(|error| stopped(&error))?;
         // The machine has moved it to its place, unless the library had no use for it.
-        drop(Aside(path));
+        drop(TempFileGuard(path));
         Ok(done.vote)
     }
 }

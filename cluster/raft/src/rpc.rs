@@ -33,12 +33,12 @@ pub(super) struct AppendHead {
 #[derive(Debug, Serialize, Deserialize)]
 struct EntryHead {
     log_id: LogId,
-    what: What,
+    what: EntryKind,
 }
 
-/// What an item is, and how many bytes of the payload are its own.
+/// The kind of a log entry, and how many bytes of the payload belong to it.
 #[derive(Debug, Serialize, Deserialize)]
-enum What {
+enum EntryKind {
     Blank,
     Batch(u32),
     Members(u32),
@@ -93,9 +93,9 @@ pub(super) fn pack(
         }
         let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         let what = match &entry.payload {
-            EntryPayload::Blank => What::Blank,
-            EntryPayload::Normal(_) => What::Batch(len),
-            EntryPayload::Membership(_) => What::Members(len),
+            EntryPayload::Blank => EntryKind::Blank,
+            EntryPayload::Normal(_) => EntryKind::Batch(len),
+            EntryPayload::Membership(_) => EntryKind::Members(len),
         };
         payload.extend_from_slice(&bytes);
         cut_at = Some(entry.log_id);
@@ -132,12 +132,12 @@ pub(super) fn unpack(
     let mut entries = Vec::with_capacity(head.entries.len());
     for EntryHead { log_id, what } in head.entries {
         let payload = match what {
-            What::Blank => EntryPayload::Blank,
-            What::Batch(len) => {
+            EntryKind::Blank => EntryPayload::Blank,
+            EntryKind::Batch(len) => {
                 let batch = Batch::new(cut(len)?).map_err(|error| wrong(error.code()))?;
                 EntryPayload::Normal(batch)
             }
-            What::Members(len) => {
+            EntryKind::Members(len) => {
                 let members: Membership = rmp_serde::from_slice(&cut(len)?)
                     .map_err(|_| wrong("members that cannot be read"))?;
                 EntryPayload::Membership(members)

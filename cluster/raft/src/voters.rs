@@ -21,7 +21,7 @@ const VOTERS_KEPT: usize = 3;
 
 /// A member as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct MemberView {
     pub(super) id: RaftId,
     /// It was not heard for so long that another one should vote in its place.
     pub(super) is_dead: bool,
@@ -29,15 +29,15 @@ pub(super) struct Seen {
     pub(super) is_caught_up: bool,
 }
 
-/// What the leader sees.
+/// The leader's view of the Raft membership.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Scene {
+pub(super) struct LeaderView {
     /// This member.
     pub(super) me: RaftId,
     /// The configurations of voters, more than one while they change.
     pub(super) configs: Vec<BTreeSet<RaftId>>,
     /// Everybody whom consensus knows.
-    pub(super) known: Vec<Seen>,
+    pub(super) known: Vec<MemberView>,
     /// Everybody who should be known: members that did not leave, by the disk that they have now.
     pub(super) wanted: BTreeSet<RaftId>,
 }
@@ -54,7 +54,7 @@ pub(super) enum Step {
 }
 
 /// The next change; none when all is as it should be.
-pub(super) fn next(scene: &Scene) -> Option<Step> {
+pub(super) fn next(scene: &LeaderView) -> Option<Step> {
     let voters = scene.configs.last()?;
     if scene.configs.len() > 1 {
         return Some(Step::Vote(voters.clone()));
@@ -73,7 +73,7 @@ pub(super) fn next(scene: &Scene) -> Option<Step> {
 }
 
 /// Better voters than these, if there are.
-fn better(scene: &Scene, voters: &BTreeSet<RaftId>) -> Option<BTreeSet<RaftId>> {
+fn better(scene: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSet<RaftId>> {
     let is_dead = |id: &RaftId| {
         scene
             .known

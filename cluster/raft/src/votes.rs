@@ -12,9 +12,9 @@ use super::types::RaftId;
 /// Votes in a row that a candidate gets in vain.
 const VAIN_MAX: u32 = 3;
 
-/// What was promised, and who stood in vain.
+/// Decides when to refuse a vote: tracks promises not to vote, and candidates that got votes but never won.
 #[derive(Debug)]
-pub(super) struct VoteBook {
+pub(super) struct VoteGuard {
     bound_us: u64,
     /// For how long one who stood in vain is refused: the longest time after which this member stands itself.
     rest_us: u64,
@@ -22,7 +22,7 @@ pub(super) struct VoteBook {
     vain: BTreeMap<RaftId, (u32, u64)>,
 }
 
-impl VoteBook {
+impl VoteGuard {
     /// A member that is bound until an instant.
     pub(super) const fn new(bound_us: u64, longest_us: u64) -> Self {
         Self {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn who_is_bound_gives_nobody_a_vote() {
-        let mut book = VoteBook::new(500, 400);
+        let mut book = VoteGuard::new(500, 400);
         book.bind(300);
         assert!(!book.may_give(1.into(), 499) && book.may_give(1.into(), 500));
         book.bind(900);
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn who_stands_in_vain_rests_and_begins_anew() {
-        let mut book = VoteBook::new(0, 400);
+        let mut book = VoteGuard::new(0, 400);
         for now_us in [0, 100, 200] {
             assert!(book.may_give(1.into(), now_us));
             book.given(1.into(), now_us);

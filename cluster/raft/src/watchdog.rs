@@ -5,9 +5,9 @@
 //!
 //! A silent leader tries again after a while: when its majority was only away, nobody else can lead either.
 
-/// What is seen of this member.
+/// This member's Raft state, as the watchdog's input.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sight {
+pub(super) struct Observation {
     /// It leads, in this term.
     pub(super) term: Option<u64>,
     /// Others vote beside it.
@@ -48,7 +48,7 @@ impl Watchdog {
     }
 
     /// Whether this member must be silent from now on.
-    pub(super) fn step(&mut self, now_us: u64, sight: Sight) -> bool {
+    pub(super) fn step(&mut self, now_us: u64, sight: Observation) -> bool {
         let Some(term) = sight.term.filter(|_| sight.has_peers) else {
             self.state = State::Calm;
             self.leads = None;
@@ -90,8 +90,8 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    const fn leader(acked_before_us: Option<u64>) -> Sight {
-        Sight {
+    const fn leader(acked_before_us: Option<u64>) -> Observation {
+        Observation {
             term: Some(3),
             has_peers: true,
             acked_before_us,
@@ -115,7 +115,7 @@ mod tests {
         assert!(!watchdog.step(4500, leader(Some(50))));
         assert!(!watchdog.step(4900, leader(Some(790))), "calm again");
         assert!(watchdog.step(5000, leader(Some(801))));
-        let deposed = Sight {
+        let deposed = Observation {
             term: None,
             ..leader(None)
         };
@@ -126,7 +126,7 @@ mod tests {
     fn the_only_voter_is_never_silent() {
         let mut watchdog = Watchdog::new(400);
         for now_us in [0, 1_000, 100_000] {
-            let alone = Sight {
+            let alone = Observation {
                 has_peers: false,
                 ..leader(None)
             };

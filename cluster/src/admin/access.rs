@@ -155,7 +155,7 @@ impl ClusterHandle {
             })
         };
         let (_, index) = self.change_access(set, deadline).await?;
-        self.spread(index, Spread::Serving, deadline).await
+        self.spread(index, Propagation::Serving, deadline).await
     }
 
     /// Revokes a token: when this returns no node lets anybody in with it. Whether there was one.
@@ -169,7 +169,7 @@ impl ClusterHandle {
     ) -> Result<bool, AccessError> {
         let remove = |_: &Access| Command::TokenRemove { digest };
         let (done, index) = self.change_access(remove, deadline).await?;
-        self.spread(index, Spread::Everybody, deadline).await?;
+        self.spread(index, Propagation::Everybody, deadline).await?;
         Ok(done == Done::Set)
     }
 
@@ -209,7 +209,7 @@ impl ClusterHandle {
             })
         };
         let (_, index) = self.change_access(set, deadline).await?;
-        self.spread(index, Spread::Serving, deadline).await
+        self.spread(index, Propagation::Serving, deadline).await
     }
 
     /// Has a change agreed on that is made from the records as they are: made anew when somebody else was faster. What it did,
@@ -240,7 +240,7 @@ impl ClusterHandle {
     async fn spread(
         &self,
         index: u64,
-        whom: Spread,
+        whom: Propagation,
         deadline: Deadline,
     ) -> Result<(), AccessError> {
         let directed = &self.inner.directed;
@@ -271,16 +271,16 @@ impl ClusterHandle {
     }
 }
 
-/// Who must know of a change before it is answered.
+/// Which nodes must know of a change before it is acknowledged.
 #[derive(Clone, Copy)]
-enum Spread {
+enum Propagation {
     /// Members that serve: others learn it before they do.
     Serving,
     /// Every member: one that is called down may still let callers in.
     Everybody,
 }
 
-impl Spread {
+impl Propagation {
     const fn counts(self, record: &MemberRecord) -> bool {
         match self {
             Self::Serving => record.state.is_alive(),

@@ -17,7 +17,7 @@ use ultrakv_config::Strategy;
 
 use crate::domains::Domains;
 use crate::handle::ClusterHandle;
-use crate::membership::Directed;
+use crate::membership::ReconcilerShared;
 
 /// What a service, or the share group that it is in, may use and does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -82,7 +82,7 @@ fn shares<'d>(
     shares
 }
 
-impl Directed {
+impl ReconcilerShared {
     /// Has the shards hold services to their quotas as they are now.
     pub(crate) fn follow_quotas(&self, view: &View) {
         let domains = self.domains.load();

@@ -56,9 +56,9 @@ pub struct NodeAnswer {
     pub error: Option<&'static str>,
 }
 
-/// What a report is made of.
+/// The sources of this node's report.
 #[derive(Clone)]
-pub(crate) struct Reported {
+pub(crate) struct ReportSource {
     pub(crate) boot: BootId,
     pub(crate) name: String,
     pub(crate) version: String,
@@ -69,7 +69,7 @@ pub(crate) struct Reported {
     pub(crate) mover: Option<BlockMover>,
 }
 
-impl Reported {
+impl ReportSource {
     /// What this node says of itself now.
     pub(crate) fn report(&self) -> NodeReport {
         let node_id = self.consensus.node();

@@ -20,7 +20,7 @@ use ultrakv_cluster_protocol::directory::{
 };
 use ultrakv_wire::NodeId;
 
-use super::message::LifeMark;
+use super::message::ShardMark;
 use super::telemetry;
 
 /// Sections of one life in one batch.
@@ -93,9 +93,9 @@ pub(super) struct Batch {
     pub(super) lives: Vec<BootId>,
 }
 
-/// A page of an inventory to be asked for.
+/// A request for one page of a shard's inventory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct PageAsk {
+pub(super) struct PageRequest {
     pub(super) shard: usize,
     number: u64,
     pub(super) from: u32,
@@ -138,9 +138,9 @@ impl BlockReports {
 
     /// The present lives and the last reports that they cut. Whoever asks a shard *after* this and finds a block absent may
     /// correct the directory with it: a block that appeared since is in a later report.
-    pub(super) fn marks(&self) -> Vec<LifeMark> {
+    pub(super) fn marks(&self) -> Vec<ShardMark> {
         let feeds = self.shards.iter().filter_map(|feed| {
-            feed.lock().as_ref().map(|feed| LifeMark {
+            feed.lock().as_ref().map(|feed| ShardMark {
                 boot: feed.boot,
                 sequence: feed.reporter.sequence(),
             })
@@ -358,7 +358,7 @@ impl BlockReports {
     }
 
     /// Pages of inventories to be asked for now.
-    pub(super) fn pages(&self) -> Vec<PageAsk> {
+    pub(super) fn pages(&self) -> Vec<PageRequest> {
         let mut asks = Vec::new();
         for (shard, slot) in self.shards.iter().enumerate() {
             let mut slot = slot.lock();
@@ -374,7 +374,7 @@ impl BlockReports {
                 continue;
             }
             listing.asked = true;
-            asks.push(PageAsk {
+            asks.push(PageRequest {
                 shard,
                 number: listing.number,
                 from: listing.from,
@@ -385,7 +385,7 @@ impl BlockReports {
     }
 
     /// A page was told, up to `next`; or the shard gave no answer, and is to be asked again.
-    pub(super) fn paged(&self, ask: PageAsk, told: Option<(BootId, Option<u32>)>) {
+    pub(super) fn paged(&self, ask: PageRequest, told: Option<(BootId, Option<u32>)>) {
         let Some(slot) = self.shards.get(ask.shard) else {
             return;
         };

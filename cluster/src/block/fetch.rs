@@ -25,12 +25,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::environment::{BlockLayout, Standing};
 use super::feed::BlockReports;
-use super::hedge::{DELAY_MAX, Pace};
+use super::hedge::{DELAY_MAX, LatencyTracker};
 use super::message::{
-    Found, LifeMark, NAMES_MAX, Pieces, ReadAnswer, ReadAsk, pack_places, unpack_found,
+    BlockReadRequest, BlockReadResponse, Found, NAMES_MAX, Pieces, ShardMark, pack_places,
+    unpack_found,
 };
 use super::options::BlockOptions;
-use super::peer_limits::PeerGates;
+use super::peer_limits::PeerLimits;
 use super::telemetry;
 
 /// Blocks on their way at once; what is more is a miss.
@@ -56,9 +57,9 @@ pub(super) const CODECS: [u8; Codec::ALL.len()] = [
     Codec::Archive.code(),
 ];
 
-/// A block that is wanted from others.
+/// A block to fetch from other nodes.
 #[derive(Clone, Debug)]
-pub(super) struct Want {
+pub(super) struct WantedBlock {
     pub(super) address: BlockAddress,
     /// Who is said to hold it; this node not among them.
     pub(super) holders: Vec<BlockHolder>,
@@ -66,16 +67,16 @@ pub(super) struct Want {
     pub(super) brought: Option<NodeId>,
 }
 
-/// What became of a flight.
+/// The outcome of fetching one block.
 #[derive(Clone, Debug)]
-enum Landed {
+enum FetchOutcome {
     Block(LeasedBlock),
     Missed,
     /// The first caller's time was over; another's may not be.
     Late,
 }
 
-type Flights = Mutex<BTreeMap<(ArenaId, BlockKey), watch::Receiver<Option<Landed>>>>;
+type Flights = Mutex<BTreeMap<(ArenaId, BlockKey), watch::Receiver<Option<FetchOutcome>>>>;
 
 /// Fetches blocks.
 pub(super) struct Fetcher {
@@ -85,9 +86,9 @@ pub(super) struct Fetcher {
     layout: Arc<dyn BlockLayout>,
     reports: Arc<BlockReports>,
     options: BlockOptions,
-    pub(super) pace: Pace,
+    pub(super) pace: LatencyTracker,
     flights: Arc<Flights>,
-    gates: Arc<PeerGates>,
+    gates: Arc<PeerLimits>,
     reads: Arc<Semaphore>,
     overdue: Semaphore,
 }
@@ -100,7 +101,7 @@ pub(super) struct FetcherParts {
     pub(super) layout: Arc<dyn BlockLayout>,
     pub(super) reports: Arc<BlockReports>,
     pub(super) options: BlockOptions,
-    pub(super) gates: Arc<PeerGates>,
+    pub(super) gates: Arc<PeerLimits>,
 }
 
 impl Fetcher {
@@ -122,7 +123,7 @@ impl Fetcher {
             layout,
             reports,
             options,
-            pace: Pace::new(Duration::from_millis(options.hedge_ms_default)),
+            pace: LatencyTracker::new(Duration::from_millis(options.hedge_ms_default)),
             flights: Arc::default(),
             gates,
             reads: Arc::new(Semaphore::new(reads)),
@@ -134,7 +135,7 @@ impl Fetcher {
     pub(super) async fn fetch(
         self: &Arc<Self>,
         domain: &Domain,
-        wants: &[Want],
+        wants: &[WantedBlock],
         deadline: Deadline,
     ) -> Vec<Option<LeasedBlock>> {
         let mut blocks: Vec<Option<LeasedBlock>> = vec![None; wants.len()];
@@ -147,18 +148,18 @@ impl Fetcher {
                 let landed = flight.wait_for(Option::is_some);
                 let wait = self.clock.remaining(deadline);
                 let landed = match tokio::time::timeout(wait, landed).await {
-                    Ok(Ok(landed)) => landed.clone().unwrap_or(Landed::Missed),
+                    Ok(Ok(landed)) => landed.clone().unwrap_or(FetchOutcome::Missed),
                     // The flight ended without a word, or the time is over.
-                    Ok(Err(_)) | Err(_) => Landed::Missed,
+                    Ok(Err(_)) | Err(_) => FetchOutcome::Missed,
                 };
                 match landed {
-                    Landed::Block(block) => {
+                    FetchOutcome::Block(block) => {
                         if let Some(to) = blocks.get_mut(place) {
                             *to = Some(block);
                         }
                     }
-                    Landed::Late => left.push(place),
-                    Landed::Missed => {}
+                    FetchOutcome::Late => left.push(place),
+                    FetchOutcome::Missed => {}
                 }
             }
         }
@@ -169,10 +170,10 @@ impl Fetcher {
     fn board(
         self: &Arc<Self>,
         domain: &Domain,
-        wants: &[Want],
+        wants: &[WantedBlock],
         left: &[usize],
         deadline: Deadline,
-    ) -> Vec<(usize, watch::Receiver<Option<Landed>>)> {
+    ) -> Vec<(usize, watch::Receiver<Option<FetchOutcome>>)> {
         let mut boarded = Vec::with_capacity(left.len());
         let mut led = Vec::new();
         let mut shared = 0;
@@ -193,7 +194,7 @@ impl Fetcher {
             let (land, flight) = watch::channel(None);
             flights.insert(name, flight.clone());
             boarded.push((*place, flight));
-            let landing = Landing {
+            let landing = FlightGuard {
                 flights: Arc::clone(&self.flights),
                 name,
                 land,
@@ -208,7 +209,7 @@ impl Fetcher {
         // Before anybody is chosen, so that no later word of a node's end is missed.
         let changes = self.layout.changes();
         // Whom to ask is found out without the lock that every read of this node takes.
-        let chased = led.into_iter().map(|(want, landing)| Chased {
+        let chased = led.into_iter().map(|(want, landing)| PendingBlock {
             address: want.address,
             boots: boots(&want.holders),
             candidates: self.candidates(want),
@@ -216,7 +217,7 @@ impl Fetcher {
             asked: 0,
             landing: Some(landing),
         });
-        let chase = Chase {
+        let chase = FetchTask {
             fetcher: Arc::clone(self),
             tag: domain.tag,
             deadline,
@@ -233,7 +234,7 @@ impl Fetcher {
 
     /// The nodes to ask, best first: reached before doubted, fast tiers before slow ones, and among equals another one for
     /// each reader and run, so that holders of a hot run share its readers.
-    fn candidates(&self, want: &Want) -> VecDeque<NodeId> {
+    fn candidates(&self, want: &WantedBlock) -> VecDeque<NodeId> {
         let seed = u64::try_from(self.me.to_u128() & u128::from(u64::MAX)).unwrap_or(0);
         let mut ranked: Vec<_> = want
             .holders
@@ -281,7 +282,7 @@ impl Fetcher {
             turn = entered => turn,
         };
         let within = self.clock.remaining(deadline).as_millis();
-        let ask = ReadAsk {
+        let ask = BlockReadRequest {
             domain: tag,
             places: pack_places(&addresses),
             codecs: CODECS.to_vec(),
@@ -307,7 +308,7 @@ impl Fetcher {
             }
         };
         self.pace.note(watch.elapsed());
-        let header: ReadAnswer = answer.header().map_err(protocol)?;
+        let header: BlockReadResponse = answer.header().map_err(protocol)?;
         let payload = answer.payload;
         let is_small = payload.len() <= CHECK_INLINE_BYTES_MAX;
         let read = move || check(&header, &payload, &addresses);
@@ -337,7 +338,7 @@ fn boots(holders: &[BlockHolder]) -> Vec<(NodeId, BootId)> {
 /// What a node's answer says of each block asked for.
 struct Answer {
     taken: Vec<Taken>,
-    lives: Vec<LifeMark>,
+    lives: Vec<ShardMark>,
 }
 
 enum Taken {
@@ -350,7 +351,7 @@ enum Taken {
 }
 
 /// Compares every block with its key. An answer that cannot be read says nothing of any block.
-fn check(header: &ReadAnswer, payload: &Bytes, addresses: &[BlockAddress]) -> Answer {
+fn check(header: &BlockReadResponse, payload: &Bytes, addresses: &[BlockAddress]) -> Answer {
     let unsure = || addresses.iter().map(|_| Taken::Unsure).collect();
     let mut pieces = Pieces::new(payload);
     let taken = unpack_found(&header.found, addresses.len()).and_then(|found| {
@@ -393,21 +394,21 @@ fn judge(
     })
 }
 
-/// Where a flight's end is told. Whatever becomes of the chase, the flight ends: callers find the sender gone.
-struct Landing {
+/// Publishes the outcome of a block's fetch. If the fetch task ends early, waiters see the sender dropped, so none hangs.
+struct FlightGuard {
     flights: Arc<Flights>,
     name: (ArenaId, BlockKey),
-    land: watch::Sender<Option<Landed>>,
+    land: watch::Sender<Option<FetchOutcome>>,
 }
 
-impl Landing {
-    fn tell(self, landed: Landed) {
+impl FlightGuard {
+    fn tell(self, landed: FetchOutcome) {
         self.flights.lock().remove(&self.name);
         self.land.send_replace(Some(landed));
     }
 }
 
-impl Drop for Landing {
+impl Drop for FlightGuard {
     fn drop(&mut self) {
         // Only this flight's own entry: another one may have begun since it landed.
         let mut flights = self.flights.lock();
@@ -420,8 +421,8 @@ impl Drop for Landing {
     }
 }
 
-/// One block that is chased.
-struct Chased {
+/// One block that is being fetched.
+struct PendingBlock {
     address: BlockAddress,
     /// The lives that the directory named.
     boots: Vec<(NodeId, BootId)>,
@@ -430,7 +431,7 @@ struct Chased {
     /// Holders that are asked just now.
     asked: usize,
     /// None once it landed.
-    landing: Option<Landing>,
+    landing: Option<FlightGuard>,
 }
 
 /// A group of blocks whose answer is awaited.
@@ -453,12 +454,12 @@ enum Step {
     Slow { group: u64 },
 }
 
-/// The blocks of one call that nobody else chases.
-struct Chase {
+/// Fetches those blocks of one call that no other task is fetching already.
+struct FetchTask {
     fetcher: Arc<Fetcher>,
     tag: DomainTag,
     deadline: Deadline,
-    blocks: Vec<Chased>,
+    blocks: Vec<PendingBlock>,
     /// Tells when a node may have been declared down.
     changes: watch::Receiver<u64>,
     running: FuturesUnordered<BoxFuture<'static, Step>>,
@@ -466,7 +467,7 @@ struct Chase {
     groups: u64,
 }
 
-impl Chase {
+impl FetchTask {
     async fn run(mut self) {
         let wait = self.fetcher.clock.remaining(self.deadline);
         let is_late = {
@@ -488,9 +489,9 @@ impl Chase {
             if let Some(landing) = block.landing.take() {
                 missed += 1;
                 landing.tell(if is_late {
-                    Landed::Late
+                    FetchOutcome::Late
                 } else {
-                    Landed::Missed
+                    FetchOutcome::Missed
                 });
             }
         }
@@ -516,7 +517,7 @@ impl Chase {
                 && let Some(landing) = block.landing.take()
             {
                 telemetry::count(telemetry::MISSED, 1);
-                landing.tell(Landed::Missed);
+                landing.tell(FetchOutcome::Missed);
             }
         }
         let frame_blocks_max = self.fetcher.options.frame_blocks_max.clamp(1, NAMES_MAX);
@@ -649,7 +650,7 @@ impl Chase {
                 Taken::Block(found) => {
                     if let Some(landing) = block.landing.take() {
                         telemetry::count(telemetry::FETCHED, 1);
-                        landing.tell(Landed::Block(found));
+                        landing.tell(FetchOutcome::Block(found));
                     }
                 }
                 Taken::Absent => block.correct(&self.fetcher.reports, node, &lives),
@@ -669,7 +670,7 @@ impl Chase {
     }
 }
 
-impl Chased {
+impl PendingBlock {
     /// Whom to ask next, without those that were declared down since the first was.
     fn next_holder(&mut self, layout: &dyn BlockLayout) -> Option<NodeId> {
         while self.tries < TRIES_MAX {
@@ -683,7 +684,7 @@ impl Chased {
     }
 
     /// Tells the directory that a node does not have what it is listed with.
-    fn correct(&self, reports: &BlockReports, node: NodeId, lives: &[LifeMark]) {
+    fn correct(&self, reports: &BlockReports, node: NodeId, lives: &[ShardMark]) {
         for (_, boot) in self.boots.iter().filter(|(holder, _)| *holder == node) {
             let mark = lives.iter().find(|mark| mark.boot == *boot);
             // A life that the node does not know any more is over, and reports nothing more.

@@ -13,9 +13,9 @@ const DELAY_MIN: Duration = Duration::from_millis(2);
 /// More than this is no hedge: a block must be there within 200 ms of its holder's death, also where every answer is slow.
 pub(super) const DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// The last answers' times.
+/// Recent response times.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct LatencyTracker {
     default: Duration,
     samples: Mutex<Samples>,
 }
@@ -26,7 +26,7 @@ struct Samples {
     count: usize,
 }
 
-impl Pace {
+impl LatencyTracker {
     pub(super) const fn new(default: Duration) -> Self {
         Self {
             default,
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn the_delay_follows_the_slow_answers_and_forgets_old_ones() {
-        let pace = Pace::new(Duration::from_millis(20));
+        let pace = LatencyTracker::new(Duration::from_millis(20));
         assert_eq!(pace.delay(), Duration::from_millis(20));
         (1..=100).for_each(|ms| pace.note(Duration::from_millis(ms)));
         let delay = pace.delay();

@@ -12,7 +12,7 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
 use super::environment::Standing;
-use super::message::{Act, ActAsk, Code, NAMES_MAX, pack_places, pin_number};
+use super::message::{ActionRequest, BlockAction, Code, NAMES_MAX, pack_places, pin_number};
 use super::router::{BlockRouter, Inner};
 use super::serve::act_here;
 use super::write::request_error;
@@ -87,7 +87,8 @@ impl BlockRouter {
             for places in by_node.values_mut() {
                 places.retain(|place| *place < leading);
             }
-            let asked = inner.ask_each(domain, Act::Lease(ms), addresses, by_node, deadline);
+            let asked =
+                inner.ask_each(domain, BlockAction::Lease(ms), addresses, by_node, deadline);
             for (_, places, codes) in asked.await {
                 let codes = codes.unwrap_or_else(|_| vec![Code::Unsure; places.len()]);
                 for (place, code) in places.into_iter().zip(codes) {
@@ -121,7 +122,7 @@ impl BlockRouter {
         pin: Pin,
         deadline: Deadline,
     ) -> Result<Vec<PinOutcome>, RequestError> {
-        let act = Act::Pin(pin_number(pin));
+        let act = BlockAction::Pin(pin_number(pin));
         let codes = self.inner.act(domain, act, addresses, deadline).await?;
         let outcome = |code| match code {
             Code::Done => PinOutcome::Done,
@@ -142,7 +143,9 @@ impl BlockRouter {
         ms: u64,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let told = self.inner.act(domain, Act::Expect(ms), addresses, deadline);
+        let told = self
+            .inner
+            .act(domain, BlockAction::Expect(ms), addresses, deadline);
         told.await.map(drop)
     }
 
@@ -156,14 +159,16 @@ impl BlockRouter {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
-        let codes = self.inner.act(domain, Act::Remove, addresses, deadline);
+        let codes = self
+            .inner
+            .act(domain, BlockAction::Remove, addresses, deadline);
         let codes = codes.await?;
         Ok(codes.iter().filter(|code| **code == Code::Done).count())
     }
 }
 
-/// A node's answer about some places of a request.
-type Asked = (NodeId, Vec<usize>, Result<Vec<Code>, RequestError>);
+/// A node's response for some of a request's blocks, given by their indices.
+type HolderResponse = (NodeId, Vec<usize>, Result<Vec<Code>, RequestError>);
 
 impl Inner {
     /// Does something with blocks at all their holders. The targets of a slot are asked even when the directory does not
@@ -171,7 +176,7 @@ impl Inner {
     async fn act(
         &self,
         domain: &Domain,
-        act: Act,
+        act: BlockAction,
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Code>, RequestError> {
@@ -215,11 +220,11 @@ impl Inner {
     async fn ask_each(
         &self,
         domain: &Domain,
-        act: Act,
+        act: BlockAction,
         addresses: &[BlockAddress],
         by_node: BTreeMap<NodeId, Vec<usize>>,
         deadline: Deadline,
-    ) -> Vec<Asked> {
+    ) -> Vec<HolderResponse> {
         let mut asks = Vec::new();
         for (node, places) in by_node {
             for places in places.chunks(NAMES_MAX) {
@@ -227,7 +232,7 @@ impl Inner {
                 asks.push(async move {
                     let named = places.iter().filter_map(|place| addresses.get(*place));
                     let within = self.parts.clock.remaining(deadline).as_millis();
-                    let ask = ActAsk {
+                    let ask = ActionRequest {
                         domain: domain.tag,
                         act,
                         places: pack_places(named),

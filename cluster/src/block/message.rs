@@ -51,9 +51,9 @@ impl<'de> Deserialize<'de> for Packed {
 #[error("a list of blocks cannot be read")]
 pub(super) struct Unreadable;
 
-/// Wants blocks.
+/// A request to read blocks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct ReadAsk {
+pub(super) struct BlockReadRequest {
     /// Whose.
     pub(super) domain: DomainTag,
     /// Which.
@@ -66,20 +66,20 @@ pub(super) struct ReadAsk {
     pub(super) within_ms: u32,
 }
 
-/// A life of one of the answerer's shards, and the last report that it had cut before the question.
+/// An incarnation of one of the responder's shards, and the last report that it had cut before the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LifeMark {
+pub(super) struct ShardMark {
     pub(super) boot: BootId,
     pub(super) sequence: u64,
 }
 
-/// What there was; the blocks' bytes are the payload, one after the other.
+/// The result for each requested block. The payload is the blocks' bytes, concatenated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct ReadAnswer {
+pub(super) struct BlockReadResponse {
     /// For each block asked for, a description.
     pub(super) found: Packed,
     /// The lives that answer.
-    pub(super) lives: Vec<LifeMark>,
+    pub(super) lives: Vec<ShardMark>,
 }
 
 /// What became of one block asked for.
@@ -95,9 +95,9 @@ pub(super) enum Found {
     Unsure,
 }
 
-/// Brings blocks; their bytes are the payload, one after the other.
+/// A request to store blocks. The payload is their bytes, concatenated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct WriteAsk {
+pub(super) struct BlockWriteRequest {
     /// Whose.
     pub(super) domain: DomainTag,
     /// How they may be stored, as [`ultrakv_actors::Encoding::pack`] says; as they come where it says nothing.
@@ -110,15 +110,15 @@ pub(super) struct WriteAsk {
     pub(super) within_ms: u32,
 }
 
-/// For each block brought, or named, one [`Code`].
+/// One [`Code`] for each block that the request carried or named.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct CodesAnswer {
+pub(super) struct CodesResponse {
     pub(super) codes: Packed,
 }
 
-/// What is to be done with blocks where they lie.
+/// An operation on blocks at their holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Act {
+pub(super) enum BlockAction {
     /// Drop them.
     Remove,
     /// Change their pins: 0 none, 1 soft, 2 hard.
@@ -129,13 +129,13 @@ pub(super) enum Act {
     Expect(u64),
 }
 
-/// Has something done with blocks.
+/// A request to apply a [`BlockAction`] to blocks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct ActAsk {
+pub(super) struct ActionRequest {
     /// Whose.
     pub(super) domain: DomainTag,
     /// What.
-    pub(super) act: Act,
+    pub(super) act: BlockAction,
     /// Which.
     pub(super) places: Packed,
     /// Milliseconds that the asker waits.

@@ -142,9 +142,9 @@ struct Copy {
     listed: Listed,
 }
 
-/// What became of the blocks of a page that were brought to other nodes.
+/// The results of copying one page's blocks to other nodes.
 #[derive(Default)]
-struct Fates {
+struct CopyResults {
     /// Bytes that were sent.
     sent_bytes: u64,
     /// Blocks that a node did not take, and will not take if it is asked again.
@@ -156,7 +156,7 @@ struct Fates {
     lacks: Lacks,
 }
 
-impl Fates {
+impl CopyResults {
     /// Blocks that nobody took.
     fn unwanted(&self) -> u64 {
         let unwanted = self.unwanted.difference(&self.others);
@@ -438,7 +438,7 @@ impl Inner {
         self.progress
             .send_modify(|progress| progress.stranded_blocks += stranded);
         self.fail(stuck);
-        let mut fates = Fates::default();
+        let mut fates = CopyResults::default();
         for ((node, _), copies) in copies {
             for frame in self.frames(copies) {
                 self.bring(node, frame, &mut fates).await;
@@ -544,7 +544,7 @@ impl Inner {
     }
 
     /// Brings one frame to a node, and notes what became of its blocks.
-    async fn bring(&self, node: NodeId, frame: Vec<Copy>, fates: &mut Fates) {
+    async fn bring(&self, node: NodeId, frame: Vec<Copy>, fates: &mut CopyResults) {
         let parts = &self.parts;
         let Some((tag, arena)) = frame.first().map(|copy| (copy.tag, copy.arena)) else {
             return;

@@ -12,23 +12,23 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_wire::NodeId;
 
-/// What one peer may be asked at a time.
+/// The concurrency limits for one peer.
 #[derive(Clone, Debug)]
-struct Gate {
+struct PeerLimit {
     turns: Arc<Semaphore>,
     /// Places of questions whose answer nobody needs any more.
     overdue: Arc<Semaphore>,
 }
 
-/// A gate a peer; as many as there are peers that were ever asked, which are members of the cluster.
+/// One [`PeerLimit`] for each peer that was ever sent a request. Only cluster members are, which bounds the map.
 #[derive(Debug)]
-pub(super) struct PeerGates {
+pub(super) struct PeerLimits {
     turns: usize,
     overdue: usize,
-    gates: Mutex<BTreeMap<NodeId, Gate>>,
+    gates: Mutex<BTreeMap<NodeId, PeerLimit>>,
 }
 
-impl PeerGates {
+impl PeerLimits {
     /// So many turns at each peer, and so many places for questions that are overdue.
     pub(super) fn new(turns: usize, overdue: usize) -> Self {
         Self {
@@ -38,9 +38,9 @@ impl PeerGates {
         }
     }
 
-    fn gate(&self, peer: NodeId) -> Gate {
+    fn gate(&self, peer: NodeId) -> PeerLimit {
         let mut gates = self.gates.lock();
-        let gate = gates.entry(peer).or_insert_with(|| Gate {
+        let gate = gates.entry(peer).or_insert_with(|| PeerLimit {
             turns: Arc::new(Semaphore::new(self.turns)),
             overdue: Arc::new(Semaphore::new(self.overdue)),
         });

@@ -14,19 +14,19 @@ use ultrakv_cluster_protocol::directory::Place;
 use ultrakv_wire::NodeId;
 
 use super::environment::Standing;
-use super::fetch::{CODECS, Want};
+use super::fetch::{CODECS, WantedBlock};
 use super::router::{Inner, Order};
 
-/// The sink of a router. It does not keep the router: the node's cache keeps the sink, and the router the cache.
-pub(super) struct Ahead(pub(super) Weak<Inner>);
+/// A router's prefetch sink. The reference is weak to avoid a cycle: the cache holds the sink, and the router holds the cache.
+pub(super) struct RouterSink(pub(super) Weak<Inner>);
 
-impl fmt::Debug for Ahead {
+impl fmt::Debug for RouterSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Ahead")
+        f.write_str("RouterSink")
     }
 }
 
-impl PrefetchSink for Ahead {
+impl PrefetchSink for RouterSink {
     fn locate(&self, blocks: &[BlockAddress]) -> Vec<Whereabouts> {
         let inner = self.0.upgrade();
         inner.map_or_else(Vec::new, |inner| {
@@ -87,12 +87,12 @@ impl Inner {
         blocks: &[Wanted],
         deadline: Deadline,
     ) -> Vec<Landing> {
-        let wants = blocks.iter().map(|wanted| Want {
+        let wants = blocks.iter().map(|wanted| WantedBlock {
             address: wanted.address,
             holders: self.others(&wanted.address),
             brought: self.writer.brought(&wanted.address.key),
         });
-        let wants: Vec<Want> = wants.collect();
+        let wants: Vec<WantedBlock> = wants.collect();
         let fetched = self.fetcher.fetch(&domain, &wants, deadline).await;
         // The domain is that of the arena's last caller, who may accept a greater loss than these blocks' keys stand for.
         let domain = domain.for_bytes(domain.encoding());
@@ -127,7 +127,7 @@ impl Inner {
         &self,
         domain: &Domain,
         asked: &[BlockAddress],
-        (here, wants): (&[Option<B>], &[(usize, Want)]),
+        (here, wants): (&[Option<B>], &[(usize, WantedBlock)]),
         order: Order,
     ) {
         let prefetch = self.parts.cache.prefetch();

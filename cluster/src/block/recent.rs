@@ -38,14 +38,14 @@ impl SeenOnce {
 /// Blocks remembered after they were brought elsewhere: their records are agreed on within some milliseconds.
 const BROUGHT_MAX: usize = 8_192;
 
-/// Where new blocks were brought, the oldest forgotten first. A hint, as the directory is one.
+/// The nodes that new blocks were recently written to; the oldest are forgotten first. Like the directory, only a hint.
 #[derive(Debug, Default)]
-pub(super) struct Brought {
+pub(super) struct RecentWrites {
     nodes: BTreeMap<BlockKey, NodeId>,
     order: VecDeque<BlockKey>,
 }
 
-impl Brought {
+impl RecentWrites {
     /// A block was brought to a node.
     pub(super) fn note(&mut self, key: BlockKey, node: NodeId) {
         if self.nodes.insert(key, node).is_none() {
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn where_a_block_was_brought_last_is_known_for_a_while() {
-        let mut brought = Brought::default();
+        let mut brought = RecentWrites::default();
         let node = |id| NodeId::from_u128(id);
         brought.note(key(1), node(7));
         brought.note(key(1), node(8));

@@ -12,7 +12,7 @@ use ultrakv_cluster_protocol::directory::Applied;
 use ultrakv_wire::NodeId;
 
 use super::environment::RecordSink;
-use super::feed::{BlockReports, PageAsk, Wake};
+use super::feed::{BlockReports, PageRequest, Wake};
 use super::options::BlockOptions;
 use super::telemetry;
 
@@ -121,7 +121,7 @@ impl DirectoryReporting {
     }
 
     /// Has a shard tell a page of what it holds.
-    fn page(&self, myself: &ActorRef<ReportingMsg>, ask: PageAsk) {
+    fn page(&self, myself: &ActorRef<ReportingMsg>, ask: PageRequest) {
         let (cache, reports, myself) = (
             self.cache.clone(),
             Arc::clone(&self.reports),
@@ -154,10 +154,10 @@ impl DirectoryReporting {
     }
 }
 
-/// Wakes the present life.
-struct Bell(ActorRef<ReportingMsg>);
+/// Wakes the current incarnation of the reporting actor.
+struct ActorWaker(ActorRef<ReportingMsg>);
 
-impl Wake for Bell {
+impl Wake for ActorWaker {
     fn wake(&self, full: bool) {
         let _ = self.0.send_message(ReportingMsg::Woken { full });
     }
@@ -174,7 +174,7 @@ impl Actor for DirectoryReporting {
         (): (),
     ) -> Result<Sending, ActorProcessingErr> {
         self.reports.resume(self.clock.now());
-        self.reports.attach(Box::new(Bell(myself.clone())));
+        self.reports.attach(Box::new(ActorWaker(myself.clone())));
         myself.send_after(TICK, || ReportingMsg::Tick);
         Ok(Sending::default())
     }

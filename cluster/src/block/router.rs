@@ -18,11 +18,11 @@ use ultrakv_wire::NodeId;
 
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink, Standing};
 use super::feed::BlockReports;
-use super::fetch::{CODECS, Fetcher, FetcherParts, Want};
+use super::fetch::{CODECS, Fetcher, FetcherParts, WantedBlock};
 use super::mover::{BlockMover, MoverParts};
 use super::options::{Ack, BlockOptions};
-use super::peer_limits::PeerGates;
-use super::prefetch::Ahead;
+use super::peer_limits::PeerLimits;
+use super::prefetch::RouterSink;
 use super::recent::SeenOnce;
 use super::reporting::DirectoryReporting;
 use super::serve::{BlockService, ServiceParts};
@@ -84,7 +84,7 @@ impl BlockParts {
         // Of what a peer takes a quarter is left: a half of it for answers that nobody needs any more, the rest for the mover and
         // for questions that were withdrawn a moment ago.
         let peer_max = self.options.peer_requests_max;
-        let gates = Arc::new(PeerGates::new(peer_max * 3 / 4, peer_max / 8));
+        let gates = Arc::new(PeerLimits::new(peer_max * 3 / 4, peer_max / 8));
         let fetcher = FetcherParts {
             me: self.me,
             callers: Arc::clone(&self.callers),
@@ -106,7 +106,7 @@ impl BlockParts {
 
     /// Gives the node's prefetch actor the way to other nodes that a router of these parts has. Once a node.
     pub fn prefetch_through(&self, router: &BlockRouter) {
-        let sink = Ahead(Arc::downgrade(&router.inner));
+        let sink = RouterSink(Arc::downgrade(&router.inner));
         self.cache.prefetch().connect(Arc::new(sink));
     }
 
@@ -120,7 +120,7 @@ impl BlockParts {
             directory: Arc::clone(&self.directory),
             layout: Arc::clone(&self.layout),
             arenas: Arc::clone(&self.arenas),
-            writer: Writer::new(self, Arc::new(PeerGates::new(1, 0))),
+            writer: Writer::new(self, Arc::new(PeerLimits::new(1, 0))),
             throttle: Arc::clone(&self.throttle),
             options: self.options,
         })
@@ -330,7 +330,7 @@ impl Inner {
         &self,
         addresses: &[BlockAddress],
         here: &[Option<B>],
-    ) -> Vec<(usize, Want)> {
+    ) -> Vec<(usize, WantedBlock)> {
         let mut wants = Vec::new();
         for (place, (address, here)) in addresses.iter().zip(here).enumerate() {
             if here.is_none() {
@@ -338,7 +338,7 @@ impl Inner {
                 let brought = self.writer.brought(&address.key);
                 if !holders.is_empty() || brought.is_some() {
                     let address = *address;
-                    let want = Want {
+                    let want = WantedBlock {
                         address,
                         holders,
                         brought,
@@ -356,12 +356,12 @@ impl Inner {
         domain: &Domain,
         addresses: &[BlockAddress],
         (order, deadline): (Order, Deadline),
-        (mut blocks, wants): (Vec<Option<LeasedBlock>>, Vec<(usize, Want)>),
+        (mut blocks, wants): (Vec<Option<LeasedBlock>>, Vec<(usize, WantedBlock)>),
     ) -> Vec<Option<LeasedBlock>> {
         if wants.is_empty() {
             return blocks;
         }
-        let (places, wants): (Vec<usize>, Vec<Want>) = wants.into_iter().unzip();
+        let (places, wants): (Vec<usize>, Vec<WantedBlock>) = wants.into_iter().unzip();
         let fetched = self.fetcher.fetch(domain, &wants, deadline).await;
         let mut copies = Vec::new();
         for (place, block) in places.into_iter().zip(fetched) {

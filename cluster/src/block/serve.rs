@@ -20,8 +20,8 @@ use ultrakv_wire::frame::{Kind, Limits, WireError};
 use super::environment::{BlockArenas, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::message::{
-    Act, ActAsk, Code, CodesAnswer, Found, ReadAnswer, ReadAsk, Unreadable, WriteAsk, pack_found,
-    pin_of, unpack_brought, unpack_places,
+    ActionRequest, BlockAction, BlockReadRequest, BlockReadResponse, BlockWriteRequest, Code,
+    CodesResponse, Found, Unreadable, pack_found, pin_of, unpack_brought, unpack_places,
 };
 use super::options::BlockOptions;
 use super::telemetry;
@@ -159,7 +159,7 @@ impl Inner {
     }
 
     async fn read(&self, ask: &Parcel) -> Result<Parcel, Refused> {
-        let header: ReadAsk = ask.header().map_err(unreadable)?;
+        let header: BlockReadRequest = ask.header().map_err(unreadable)?;
         let addresses = unpack_places(&header.places).map_err(|_| no_list())?;
         // Before the shards are asked: a block that appears after this is in a later report.
         let lives = self.reports.marks();
@@ -185,10 +185,10 @@ impl Inner {
     fn answer_read(
         &self,
         found: &[Found],
-        lives: Vec<super::message::LifeMark>,
+        lives: Vec<super::message::ShardMark>,
         payload: Bytes,
     ) -> Result<Parcel, Refused> {
-        let answer = ReadAnswer {
+        let answer = BlockReadResponse {
             found: pack_found(found),
             lives,
         };
@@ -224,7 +224,7 @@ impl Inner {
     }
 
     async fn write(&self, ask: &Parcel) -> Result<Parcel, Refused> {
-        let header: WriteAsk = ask.header().map_err(unreadable)?;
+        let header: BlockWriteRequest = ask.header().map_err(unreadable)?;
         let blocks = unpack_brought(&header.blocks, &ask.payload).map_err(|_| no_list())?;
         let deadline = self.deadline(header.within_ms);
         let Some(arena) = self.arenas.arena(header.domain) else {
@@ -253,7 +253,7 @@ impl Inner {
     }
 
     async fn act(&self, ask: &Parcel) -> Result<Parcel, Refused> {
-        let header: ActAsk = ask.header().map_err(unreadable)?;
+        let header: ActionRequest = ask.header().map_err(unreadable)?;
         let addresses = unpack_places(&header.places).map_err(|_| no_list())?;
         let deadline = self.deadline(header.within_ms);
         let Some(arena) = self.arenas.arena(header.domain) else {
@@ -271,16 +271,16 @@ impl Inner {
 pub(super) async fn act_here(
     cache: &CacheHandle,
     domain: &Domain,
-    act: Act,
+    act: BlockAction,
     addresses: &[ultrakv_cache::BlockAddress],
     deadline: Deadline,
 ) -> Result<Vec<Code>, RequestError> {
-    if let Act::Lease(ms) = act {
+    if let BlockAction::Lease(ms) = act {
         let held = cache.lease(domain, addresses, ms, deadline).await?;
         let code = |is_held: bool| if is_held { Code::Done } else { Code::Absent };
         return Ok(held.into_iter().map(code).collect());
     }
-    if let Act::Expect(ms) = act {
+    if let BlockAction::Expect(ms) = act {
         // Keys are secrets, and a hint changes nothing that anybody can read: whose they are need not be asked.
         cache.expect(domain, addresses, ms, deadline).await?;
         return Ok(vec![Code::Done; addresses.len()]);
@@ -294,16 +294,16 @@ pub(super) async fn act_here(
         .map(|(address, _)| *address)
         .collect();
     let mut codes = match act {
-        Act::Remove => {
+        BlockAction::Remove => {
             cache.remove(domain, &theirs, deadline).await?;
             vec![Code::Done; theirs.len()]
         }
-        Act::Pin(number) => {
+        BlockAction::Pin(number) => {
             let pin = pin_of(number).unwrap_or_default();
             let outcomes = cache.pin(domain, &theirs, pin, deadline).await?;
             outcomes.into_iter().map(code_of_pin).collect()
         }
-        Act::Lease(_) | Act::Expect(_) => Vec::new(),
+        BlockAction::Lease(_) | BlockAction::Expect(_) => Vec::new(),
     }
     .into_iter();
     let code = |is_found: bool| match is_found {
@@ -324,7 +324,7 @@ const fn code_of_pin(outcome: PinOutcome) -> Code {
 /// What an answer says of each block, and those whose bytes it has.
 fn choose(
     blocks: Vec<Option<LeasedBlock>>,
-    ask: &ReadAsk,
+    ask: &BlockReadRequest,
     frame_bytes_max: u64,
 ) -> (Vec<Found>, Vec<LeasedBlock>) {
     let lane_bytes_max = u64::from(Limits::BULK.payload_bytes_max);
@@ -365,7 +365,7 @@ pub(super) const fn code_of(stored: &Result<Stored, PutError>) -> Code {
 }
 
 fn answer_codes(codes: &[Code]) -> Result<Parcel, Refused> {
-    let answer = CodesAnswer {
+    let answer = CodesResponse {
         codes: Code::pack(codes),
     };
     Parcel::new(Kind::Answer, &answer, Bytes::new()).map_err(unreadable)

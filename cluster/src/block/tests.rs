@@ -78,13 +78,13 @@ impl Net {
     }
 }
 
-/// One node's end of them.
-struct Line {
+/// One node's connection to the test network.
+struct TestCaller {
     me: NodeId,
     net: Arc<Net>,
 }
 
-impl Caller for Line {
+impl Caller for TestCaller {
     fn call(
         &self,
         peer: NodeId,
@@ -144,9 +144,9 @@ struct Log {
     batches: AtomicU64,
 }
 
-/// One node's way to it.
+/// One node's sink for batches to the test log.
 #[derive(Debug)]
-struct Pen {
+struct LogSink {
     log: Arc<Log>,
     /// Nothing is agreed on while this is true.
     held: watch::Sender<bool>,
@@ -166,7 +166,7 @@ impl Log {
     }
 }
 
-impl RecordSink for Pen {
+impl RecordSink for LogSink {
     fn propose(&self, batch: Vec<u8>) -> BoxFuture<'static, Result<Applied, SinkError>> {
         let log = Arc::clone(&self.log);
         let mut held = self.held.subscribe();
@@ -265,7 +265,7 @@ struct Member {
     router: BlockRouter,
     mover: BlockMover,
     tags: Arc<Tags>,
-    pen: Arc<Pen>,
+    pen: Arc<LogSink>,
     directory: Arc<Directory>,
 }
 
@@ -485,7 +485,7 @@ impl Member {
             let arena = cache.open_arena();
             tags.0.lock().insert(DomainTag([secret; 16]), arena);
         }
-        let pen = Arc::new(Pen {
+        let pen = Arc::new(LogSink {
             log: Arc::clone(log),
             held: watch::Sender::new(false),
         });
@@ -497,10 +497,10 @@ impl Member {
             clock: this.clock().clone(),
             reports,
             directory: Arc::new(move || Arc::clone(&source)),
-            sink: Arc::<Pen>::clone(&pen),
+            sink: Arc::<LogSink>::clone(&pen),
             layout: Arc::<Map>::clone(map),
             arenas: Arc::<Tags>::clone(&tags),
-            callers: Arc::new(Line {
+            callers: Arc::new(TestCaller {
                 me: node(index),
                 net: Arc::clone(net),
             }),

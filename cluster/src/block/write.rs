@@ -19,10 +19,10 @@ use ultrakv_wire::frame::{Kind, Limits};
 
 use super::environment::{BlockLayout, DirectorySource, RecordSink, Standing};
 use super::feed::BlockReports;
-use super::message::{Code, CodesAnswer, Packed, WriteAsk, pack_brought};
+use super::message::{BlockWriteRequest, Code, CodesResponse, Packed, pack_brought};
 use super::options::{Ack, BlockOptions};
-use super::peer_limits::PeerGates;
-use super::recent::Brought;
+use super::peer_limits::PeerLimits;
+use super::recent::RecentWrites;
 use super::router::BlockParts;
 use super::serve::code_of;
 use super::telemetry;
@@ -47,8 +47,8 @@ pub(super) struct Writer {
     directory: DirectorySource,
     sink: Arc<dyn RecordSink>,
     options: BlockOptions,
-    gates: Arc<PeerGates>,
-    brought: Arc<Mutex<Brought>>,
+    gates: Arc<PeerLimits>,
+    brought: Arc<Mutex<RecentWrites>>,
     /// Bytes, in KiB, of copies that go on after their writer was answered.
     behind: Arc<Semaphore>,
 }
@@ -62,7 +62,7 @@ struct Written {
 }
 
 impl Writer {
-    pub(super) fn new(parts: &BlockParts, gates: Arc<PeerGates>) -> Self {
+    pub(super) fn new(parts: &BlockParts, gates: Arc<PeerLimits>) -> Self {
         Self {
             me: parts.me,
             cache: parts.cache.clone(),
@@ -219,7 +219,7 @@ impl Writer {
         deadline: Deadline,
     ) -> Result<Vec<Code>, PeerError> {
         let within = self.clock.remaining(deadline).as_millis();
-        let ask = WriteAsk {
+        let ask = BlockWriteRequest {
             domain: domain.tag,
             encoding: Packed(domain.encoding().pack().to_vec()),
             blocks: pack_brought(blocks),
@@ -249,7 +249,7 @@ impl Writer {
         ask: &impl serde::Serialize,
         payload: Bytes,
         deadline: Deadline,
-    ) -> Result<CodesAnswer, PeerError> {
+    ) -> Result<CodesResponse, PeerError> {
         let protocol = |error| PeerError::Protocol { peer: node, error };
         let parcel = Parcel::new(kind, ask, payload).map_err(protocol)?;
         let wait = self.clock.remaining(deadline);

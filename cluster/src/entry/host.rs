@@ -30,8 +30,8 @@ mod tenure;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use extension::{Guest, Told};
-use slot_states::Words;
+use extension::{ExtensionMsg, ShardExtension};
+use slot_states::SlotStates;
 pub use slot_states::{Roll, SlotWord};
 use tokio::sync::{oneshot, watch};
 use ultrakv_actors::clock::{Clock, Deadline};
@@ -116,16 +116,16 @@ pub struct EntryHost {
 pub(super) struct Shared {
     pub(super) plan: HostPlan,
     pub(super) links: HostLinks,
-    pub(super) words: Words,
+    pub(super) words: SlotStates,
     /// The shard of each slot.
     shards: Vec<usize>,
     ports: Vec<GuestPort>,
     lives: watch::Sender<Vec<Option<BootId>>>,
 }
 
-/// A question that was not asked, or whose answer was lost.
+/// Why a request got no response: it was not submitted, or its response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unasked {
+pub(super) enum SubmitError {
     /// It certainly was not carried out.
     Unsent(RequestError),
     /// It may have been carried out.
@@ -147,7 +147,7 @@ impl EntryHost {
         let lives = watch::Sender::new(vec![None; ports.len()]);
         Self {
             shared: Arc::new(Shared {
-                words: Words::new(ports.len()),
+                words: SlotStates::new(ports.len()),
                 plan,
                 links,
                 shards,
@@ -195,7 +195,7 @@ impl EntryHost {
         let mut answers = Vec::with_capacity(shared.ports.len());
         for port in &shared.ports {
             let (reply, answer) = oneshot::channel();
-            let told = Told::Retire { tag, reply };
+            let told = ExtensionMsg::Retire { tag, reply };
             let permit = port.order()?;
             match port.try_send(permit, Box::new(told)) {
                 Ok(()) => answers.push(answer),
@@ -243,7 +243,7 @@ impl EntryHost {
             }
             if let Ok(permit) = port.note(bytes) {
                 // A life that is over hears nothing.
-                let _ = port.try_send(permit, Box::new(Told::Notes(notes)));
+                let _ = port.try_send(permit, Box::new(ExtensionMsg::Notes(notes)));
             }
         }
     }
@@ -337,16 +337,16 @@ impl Shared {
         request: Request,
         payload_bytes: usize,
         deadline: Deadline,
-    ) -> Result<Answer, Unasked> {
+    ) -> Result<Answer, SubmitError> {
         let port = self.shard_of(slot).and_then(|shard| self.ports.get(shard));
-        let port = port.ok_or(Unasked::Unsent(RequestError::Stopped))?;
+        let port = port.ok_or(SubmitError::Unsent(RequestError::Stopped))?;
         if deadline.passed(self.links.clock.now()) {
-            return Err(Unasked::Unsent(RequestError::Deadline));
+            return Err(SubmitError::Unsent(RequestError::Deadline));
         }
         let bytes = u64::try_from(payload_bytes).unwrap_or(u64::MAX);
-        let permit = port.request(bytes).map_err(Unasked::Unsent)?;
+        let permit = port.request(bytes).map_err(SubmitError::Unsent)?;
         let (reply, answer) = oneshot::channel();
-        let told = Told::Ask {
+        let told = ExtensionMsg::Ask {
             slot,
             request,
             deadline,
@@ -354,12 +354,12 @@ impl Shared {
             reply,
         };
         port.try_send(permit, Box::new(told))
-            .map_err(Unasked::Unsent)?;
+            .map_err(SubmitError::Unsent)?;
         let left = self.links.clock.remaining(deadline);
         match tokio::time::timeout(left, answer).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(Unasked::InDoubt(RequestError::Stopped)),
-            Err(_) => Err(Unasked::InDoubt(RequestError::Deadline)),
+            Ok(Err(_)) => Err(SubmitError::InDoubt(RequestError::Stopped)),
+            Err(_) => Err(SubmitError::InDoubt(RequestError::Deadline)),
         }
     }
 }
@@ -370,7 +370,7 @@ struct Factory(Arc<Shared>);
 impl GuestFactory for Factory {
     fn begin(&self, shard: usize, life: BootId) -> Box<dyn ShardGuest> {
         self.0.began(shard, life);
-        Box::new(Guest::new(Arc::clone(&self.0), shard, life))
+        Box::new(ShardExtension::new(Arc::clone(&self.0), shard, life))
     }
 }
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use net::{Line, Net};
-use register::{Cell, Register, Voice};
+use net::{Net, TestCaller};
+use register::{Cell, Register, RegisterProposer};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Domain, DomainTag, Node, NodePlan};
 use ultrakv_cache::{ArenaId, Budget, DomainSecret, entry_slot};
@@ -88,8 +88,8 @@ impl Rig {
             let links = HostLinks {
                 cache: node.cache(),
                 clock: clock.clone(),
-                callers: Arc::new(Line::new(Arc::clone(&net), id(number))),
-                proposer: Arc::new(Voice(Arc::clone(&register))),
+                callers: Arc::new(TestCaller::new(Arc::clone(&net), id(number))),
+                proposer: Arc::new(RegisterProposer(Arc::clone(&register))),
                 tenure: Arc::<Cell>::clone(&tenure),
                 throttle: Arc::default(),
             };

@@ -29,7 +29,7 @@ use ultrakv_cluster_transport::peer::{Parcel, PeerError, Refused};
 use ultrakv_wire::{Incarnation, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::host::{EntryHost, Shared, SlotWord, Unasked};
+use super::host::{EntryHost, Shared, SlotWord, SubmitError};
 
 /// Counter: questions about entries that were asked again. Labels: `cause`.
 const RETRIES: &str = "ultrakv_entry_retries_total";
@@ -61,12 +61,12 @@ struct Inner {
     shared: Arc<Shared>,
     clock: Clock,
     me: NodeId,
-    seconds: Seconds,
+    seconds: Latencies,
     jitter: AtomicU64,
 }
 
 /// Time from call to answer, by operation.
-struct Seconds {
+struct Latencies {
     get: Histogram,
     put: Histogram,
     delete: Histogram,
@@ -127,7 +127,7 @@ impl EntryRouter {
                 clock: shared.links.clock.clone(),
                 me: shared.plan.me,
                 shared,
-                seconds: Seconds {
+                seconds: Latencies {
                     get: seconds("entry_get"),
                     put: seconds("entry_put"),
                     delete: seconds("entry_delete"),
@@ -243,11 +243,11 @@ impl EntryRouter {
         let asked = self.inner.shared.ask(slot, request, bytes, deadline).await;
         let answer = match asked {
             Ok(answer) => answer,
-            Err(Unasked::Unsent(RequestError::Busy)) => {
+            Err(SubmitError::Unsent(RequestError::Busy)) => {
                 let message = RequestError::Busy.to_string();
                 return Err(refused(BUSY, message, RequestError::Busy.hint()));
             }
-            Err(Unasked::InDoubt(_)) if !is_read => Answer::Unknown,
+            Err(SubmitError::InDoubt(_)) if !is_read => Answer::Unknown,
             Err(_) => Answer::Retry(Delay::Ownerless),
         };
         wire::answer(slot, &answer)
@@ -343,9 +343,9 @@ impl Inner {
             .await
         {
             Ok(answer) => Attempt::Answered(answer),
-            Err(Unasked::Unsent(RequestError::Stopped)) => Attempt::Again(Cause::Unserved),
-            Err(Unasked::Unsent(error)) => Attempt::Failed(error.into()),
-            Err(Unasked::InDoubt(error)) => Attempt::InDoubt(error),
+            Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Again(Cause::Unserved),
+            Err(SubmitError::Unsent(error)) => Attempt::Failed(error.into()),
+            Err(SubmitError::InDoubt(error)) => Attempt::InDoubt(error),
         }
     }
 

@@ -12,7 +12,7 @@ use ultrakv_cluster_protocol::metadata::MemberState;
 use ultrakv_cluster_raft::Standing;
 use ultrakv_wire::NodeId;
 
-use super::Directed;
+use super::ReconcilerShared;
 use super::join::TRY_WITHIN;
 use crate::network::addresses::resolve;
 
@@ -26,9 +26,9 @@ pub(crate) struct InitialMembers {
     until: Deadline,
 }
 
-/// What came of asking whoever is at one named place.
+/// The responses and failures from querying one seed address.
 #[derive(Default)]
-struct Asked {
+struct SeedResponses {
     said: Vec<(NodeId, Standing)>,
     /// Why others said nothing.
     reasons: Vec<String>,
@@ -74,7 +74,7 @@ fn verdict(named: usize, said: &BTreeMap<NodeId, Standing>) -> Verdict {
     ))
 }
 
-impl Directed {
+impl ReconcilerShared {
     /// Whether the first slot plan should wait. A plan made earlier gives the founder every slot, and most of them then have
     /// to be handed over.
     pub(crate) fn awaits_initial_members(&self) -> bool {
@@ -126,8 +126,8 @@ impl Directed {
         seed: &str,
         mine: &[SocketAddr],
         deadline: Deadline,
-    ) -> Option<Asked> {
-        let mut asked = Asked::default();
+    ) -> Option<SeedResponses> {
+        let mut asked = SeedResponses::default();
         let mut addresses = resolve(seed).await;
         if addresses.is_empty() {
             asked.reasons.push(format!("{seed} cannot be resolved"));

@@ -11,7 +11,7 @@ use ultrakv_cluster_protocol::metadata::{
 };
 use ultrakv_wire::NodeId;
 
-use super::Directed;
+use super::ReconcilerShared;
 use crate::network::addresses::resolve;
 
 /// The time for one try.
@@ -48,7 +48,7 @@ pub(crate) enum Phase {
     Left,
 }
 
-impl Directed {
+impl ReconcilerShared {
     /// Takes one step on the way, unless this life has arrived.
     pub(super) async fn enter(&self, view: &View) {
         let me = view.members().get(self.me);

@@ -16,7 +16,7 @@ use ultrakv_wire::NodeId;
 
 use crate::block::{BlockArenas, BlockLayout, Standing};
 use crate::domains::Domains;
-use crate::network::dispatch::Lanes;
+use crate::network::dispatch::Transports;
 
 /// A peer that was not heard for this long is asked last. Connections that live are heard every second.
 const SILENCE_MS_MAX: u64 = 1_500;
@@ -27,24 +27,24 @@ fn targets(view: &View, slot: u16) -> Vec<NodeId> {
     record.map_or_else(Vec::new, |record| record.targets.to_vec())
 }
 
-/// What is around a node; clones see the same.
+/// The node's read-only view of the cluster. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Surroundings {
+pub(crate) struct ClusterView {
     pub(crate) consensus: Consensus,
     pub(crate) domains: Arc<ArcSwap<Domains>>,
-    pub(crate) lanes: Option<Arc<Lanes>>,
+    pub(crate) lanes: Option<Arc<Transports>>,
     pub(crate) revision: watch::Sender<u64>,
     /// Up to where this node's replicas have heard the log.
     pub(crate) told: watch::Sender<u64>,
 }
 
-impl fmt::Debug for Surroundings {
+impl fmt::Debug for ClusterView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Surroundings")
+        f.write_str("ClusterView")
     }
 }
 
-impl Surroundings {
+impl ClusterView {
     /// Whether a peer seems not to be reached: it was spoken with, and is silent.
     fn is_silent(&self, node: NodeId) -> bool {
         let lanes = self.lanes.as_ref();
@@ -52,7 +52,7 @@ impl Surroundings {
     }
 }
 
-impl BlockLayout for Surroundings {
+impl BlockLayout for ClusterView {
     fn targets(&self, slot: u16) -> Vec<NodeId> {
         targets(&self.consensus.view(), slot)
     }
@@ -77,7 +77,7 @@ impl BlockLayout for Surroundings {
     }
 }
 
-impl BlockArenas for Surroundings {
+impl BlockArenas for ClusterView {
     fn arena(&self, tag: DomainTag) -> Option<ArenaId> {
         self.domains.load().arena(tag)
     }

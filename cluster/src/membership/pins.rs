@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin};
 use ultrakv_cluster_protocol::metadata::{Access, PinKey, Sharing, View};
 
-use super::{Directed, Director};
+use super::{Reconciler, ReconcilerShared};
 
 /// How often it is looked for blocks that came here since they were pinned.
 const KEEP_EVERY_MS: u64 = 5_000;
@@ -26,16 +26,16 @@ type Pinned = BTreeMap<Sharing, Vec<BlockAddress>>;
 /// What was carried out last, and when.
 type Kept = Option<(Arc<Access>, u64)>;
 
-/// Whose pins were looked after last, and who does it now.
+/// The hard pins that were last applied, and the task that is applying them now.
 #[derive(Default)]
-pub(super) struct Keeper {
+pub(super) struct PinKeeper {
     /// What was carried out last, as a whole, and when.
     kept: Arc<Mutex<Kept>>,
     /// At most one at a time.
     task: Option<JoinHandle<()>>,
 }
 
-impl Director {
+impl Reconciler {
     /// Has somebody pin what is to be kept and is here, and let go what is not any more.
     pub(super) fn follow_pins(&mut self, view: &View) {
         let keeper = &mut self.keeper;
@@ -83,7 +83,7 @@ fn pinned<'a>(pins: impl Iterator<Item = &'a PinKey>) -> Pinned {
     pinned
 }
 
-impl Directed {
+impl ReconcilerShared {
     /// Whether every shard heard of it. A block that is not here, or for whose pin there is no room, is looked for again later.
     async fn set_pins(&self, pins: Pinned, pin: Pin) -> bool {
         let domains = self.domains.load_full();

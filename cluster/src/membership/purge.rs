@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use ultrakv_cluster_protocol::metadata::{Command, PurgeConfirm, View};
 
-use super::{Directed, Director};
+use super::{Reconciler, ReconcilerShared};
 use crate::domains::Ended;
 
 /// The time for freeing one domain; what is left is tried again.
@@ -42,7 +42,7 @@ impl Leftovers {
     }
 }
 
-impl Director {
+impl Reconciler {
     /// Takes in the domains of the metadata, and has those freed that ended. Nobody waits for that here: a shard that is stuck
     /// takes its time, and slots may have to change hands meanwhile.
     pub(super) fn follow_domains(&self, view: &View) {
@@ -60,7 +60,7 @@ impl Director {
 }
 
 /// Frees what waits. What could not be freed in time waits for another turn.
-async fn free_all(directed: Arc<Directed>) {
+async fn free_all(directed: Arc<ReconcilerShared>) {
     let mut left = Vec::new();
     while left.is_empty() {
         let waiting = {
@@ -84,7 +84,7 @@ async fn free_all(directed: Arc<Directed>) {
     leftovers.task = None;
 }
 
-impl Directed {
+impl ReconcilerShared {
     /// Frees a domain that ended; nothing when that was not done in time.
     async fn free(&self, ended: &Ended) -> Option<Purged> {
         let deadline = self.clock.deadline(FREE_WITHIN);

@@ -17,22 +17,22 @@ pub(crate) type Failed = String;
 
 type Work = Arc<dyn Fn() -> BoxFuture<'static, Failed> + Send + Sync>;
 
-/// An actor that does nothing but its work.
+/// An actor that only runs one long-lived task.
 #[derive(Clone)]
-struct Duty {
+struct Worker {
     work: Work,
 }
 
-enum DutyMsg {
+enum WorkerMsg {
     Ended(Failed),
 }
 
-impl ractor::Message for DutyMsg {}
+impl ractor::Message for WorkerMsg {}
 
-/// Ends the work with the actor's life.
-struct Working(JoinHandle<()>);
+/// Aborts the task when the actor stops.
+struct WorkGuard(JoinHandle<()>);
 
-impl Drop for Working {
+impl Drop for WorkGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -46,35 +46,35 @@ where
     W: Future<Output = Failed> + Send + 'static,
 {
     let work: Work = Arc::new(move || begin().boxed());
-    let duty = Duty { work };
+    let duty = Worker { work };
     ChildSpec::actor(name, kind, move |_| (duty.clone(), ()))
 }
 
-impl Actor for Duty {
-    type Msg = DutyMsg;
-    type State = Working;
+impl Actor for Worker {
+    type Msg = WorkerMsg;
+    type State = WorkGuard;
     type Arguments = ();
 
     async fn pre_start(
         &self,
-        myself: ActorRef<DutyMsg>,
+        myself: ActorRef<WorkerMsg>,
         (): (),
-    ) -> Result<Working, ActorProcessingErr> {
+    ) -> Result<WorkGuard, ActorProcessingErr> {
         let work = (self.work)();
         let task = tokio::spawn(async move {
             let ended = AssertUnwindSafe(work).catch_unwind().await;
             let why = ended.unwrap_or_else(|_| "it panicked".to_owned());
             // An actor that is gone needs no telling.
-            let _ = myself.send_message(DutyMsg::Ended(why));
+            let _ = myself.send_message(WorkerMsg::Ended(why));
         });
-        Ok(Working(task))
+        Ok(WorkGuard(task))
     }
 
     async fn handle(
         &self,
-        _myself: ActorRef<DutyMsg>,
-        DutyMsg::Ended(why): DutyMsg,
-        _working: &mut Working,
+        _myself: ActorRef<WorkerMsg>,
+        WorkerMsg::Ended(why): WorkerMsg,
+        _working: &mut WorkGuard,
     ) -> Result<(), ActorProcessingErr> {
         Err(why.into())
     }

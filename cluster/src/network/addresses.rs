@@ -22,13 +22,13 @@ struct Listed {
     resolved: Vec<SocketAddr>,
 }
 
-/// The addresses of one lane. Clones are one book.
+/// The peers' addresses for one transport. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Book {
+pub(crate) struct PeerAddresses {
     listed: Arc<RwLock<BTreeMap<NodeId, Listed>>>,
 }
 
-impl Book {
+impl PeerAddresses {
     /// Takes the members' addresses as they are told now; who is not among them is forgotten. Resolves names, and keeps
     /// what a name meant before when it cannot be resolved.
     pub(crate) async fn list(&self, told: BTreeMap<NodeId, String>) {
@@ -47,7 +47,7 @@ impl Book {
     }
 }
 
-impl AddressBook for Book {
+impl AddressBook for PeerAddresses {
     fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
         let listed = self.listed.read();
         listed
@@ -78,7 +78,7 @@ mod tests {
 
     #[tokio::test]
     async fn names_and_numbers_are_found_and_those_who_left_are_not() {
-        let book = Book::default();
+        let book = PeerAddresses::default();
         let (one, other) = (NodeId::from_u128(1), NodeId::from_u128(2));
         let told = [(one, "127.0.0.1:7"), (other, "localhost:9")];
         let told: BTreeMap<_, _> = told.map(|(node, at)| (node, at.to_owned())).into();

@@ -25,13 +25,13 @@ use crate::block::BlockService;
 use crate::entry::{EntryHost, EntryRouter};
 use crate::rate::Rates;
 
-/// The way to other nodes: block bytes over the bulk lane, everything else over QUIC.
-pub(crate) struct Lanes {
+/// Sends to other nodes: block bytes over the bulk transport, everything else over QUIC.
+pub(crate) struct Transports {
     pub(crate) quic: QuicLane,
     pub(crate) bulk: BulkLane,
 }
 
-impl Lanes {
+impl Transports {
     fn of(&self, kind: Kind) -> &dyn Caller {
         match kind {
             Kind::BlockRead | Kind::BlockWrite => &self.bulk,
@@ -40,7 +40,7 @@ impl Lanes {
     }
 }
 
-impl Caller for Lanes {
+impl Caller for Transports {
     fn call(
         &self,
         peer: NodeId,
@@ -64,9 +64,9 @@ impl Caller for Lanes {
     }
 }
 
-/// No way to anybody: a node that is a cluster by itself.
+/// The transport of a single-node cluster: every call fails.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Nobody;
+pub(crate) struct NoPeers;
 
 fn alone(peer: NodeId) -> PeerError {
     PeerError::Unreachable {
@@ -75,7 +75,7 @@ fn alone(peer: NodeId) -> PeerError {
     }
 }
 
-impl Caller for Nobody {
+impl Caller for NoPeers {
     fn call(
         &self,
         peer: NodeId,
@@ -99,9 +99,9 @@ impl Caller for Nobody {
     }
 }
 
-/// Who answers other nodes, each from when it is there.
+/// The handlers of other nodes' requests. Each is set once its component has started.
 #[derive(Default)]
-pub(crate) struct Desks {
+pub(crate) struct Handlers {
     pub(crate) consensus: OnceLock<Consensus>,
     pub(crate) tenures: OnceLock<Arc<Tenures>>,
     pub(crate) entries: OnceLock<(EntryRouter, EntryHost)>,
@@ -110,9 +110,9 @@ pub(crate) struct Desks {
     pub(crate) rates: OnceLock<Rates>,
 }
 
-impl fmt::Debug for Desks {
+impl fmt::Debug for Handlers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Desks")
+        f.write_str("Handlers")
     }
 }
 
@@ -132,7 +132,7 @@ fn misplaced(kind: Kind) -> Refused {
     }
 }
 
-impl Desks {
+impl Handlers {
     async fn serve(&self, peer: NodeId, ask: Parcel) -> Result<Parcel, Refused> {
         match ask.kind {
             Kind::RaftAppend | Kind::RaftVote | Kind::Forward => {
@@ -162,7 +162,7 @@ impl Desks {
     }
 }
 
-impl Responder for Desks {
+impl Responder for Handlers {
     fn answer(&self, peer: NodeId, ask: Parcel) -> BoxFuture<'_, Result<Parcel, Refused>> {
         let Some(origin) = trace::mark(&ask) else {
             return self.serve(peer, ask).boxed();

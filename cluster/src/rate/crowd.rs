@@ -22,14 +22,14 @@ pub trait Record: Copy + Default {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Place<T> {
+struct ClientRecord<T> {
     client: ClientKey,
     record: T,
 }
 
 /// A table that never grows.
 pub struct Crowd<T> {
-    sets: Vec<[Place<T>; WAYS]>,
+    sets: Vec<[ClientRecord<T>; WAYS]>,
     seed: u64,
 }
 
@@ -39,7 +39,7 @@ impl<T: Record> Crowd<T> {
     pub fn new(clients_max: usize, seed: u64) -> Self {
         let sets = clients_max.div_ceil(WAYS).max(1);
         Self {
-            sets: vec![[Place::default(); WAYS]; sets],
+            sets: vec![[ClientRecord::default(); WAYS]; sets],
             seed,
         }
     }
@@ -61,7 +61,7 @@ impl<T: Record> Crowd<T> {
                 first_over = index;
             }
         }
-        set[first_over] = Place {
+        set[first_over] = ClientRecord {
             client: *client,
             record: T::default(),
         };
@@ -90,6 +90,6 @@ impl<T: Record> Crowd<T> {
     /// What the table takes, whoever comes.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.sets.capacity() * size_of::<[Place<T>; WAYS]>()
+        self.sets.capacity() * size_of::<[ClientRecord<T>; WAYS]>()
     }
 }

@@ -22,9 +22,9 @@ const RENEW_MS: u64 = 1_500;
 /// How long a node counts alone after the lender did not answer.
 const ALONE_MS: u64 = 1_000;
 
-/// What a node knows of one client.
+/// This node's local token bucket for one client.
 #[derive(Clone, Copy, Default)]
-struct Purse {
+struct LocalBucket {
     tokens: u32,
     /// What the lender kept back when it lent last.
     lender_left: u32,
@@ -36,7 +36,7 @@ struct Purse {
     alone_until: Now,
 }
 
-impl Record for Purse {
+impl Record for LocalBucket {
     fn over_at(&self) -> Now {
         self.good_until
             .max(self.refused_until)
@@ -44,7 +44,7 @@ impl Record for Purse {
     }
 }
 
-impl Purse {
+impl LocalBucket {
     /// What was said when there was nothing, while that holds.
     fn refusal(&self, now: Now) -> Option<Allowance> {
         (now < self.refused_until).then(|| Allowance {
@@ -69,12 +69,12 @@ pub(super) enum Known {
     Nothing,
 }
 
-/// What a node has borrowed, for all clients, in a fixed amount of memory.
-pub(super) struct Purses {
-    purses: Crowd<Purse>,
+/// The local token buckets of all clients, in a fixed amount of memory.
+pub(super) struct LocalBuckets {
+    purses: Crowd<LocalBucket>,
 }
 
-impl Purses {
+impl LocalBuckets {
     /// Room for that many clients.
     pub(super) fn new(clients_max: usize, seed: u64) -> Self {
         Self {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use ultrakv_cache::Now;
 use ultrakv_config::Rate;
 
-use super::local_bucket::{Known, Purses};
+use super::local_bucket::{Known, LocalBuckets};
 use super::meter::Meter;
 use super::{ClientKey, portion};
 use crate::tests::members::Members;
@@ -58,7 +58,7 @@ fn what_was_used_beyond_a_quota_flows_in_before_anything_is_there_again() {
 
 #[test]
 fn a_node_goes_by_what_it_heard_for_a_second_and_by_a_refusal_as_long_as_it_holds() {
-    let (mut meter, mut purses) = (Meter::new(16, 0), Purses::new(16, 0));
+    let (mut meter, mut purses) = (Meter::new(16, 0), LocalBuckets::new(16, 0));
     let (rate, me) = (Rate::per_minute(60), client(1));
     let granted = |known| match known {
         Known::Settled(allowance) | Known::Due(allowance) => Some(allowance.is_granted),
@@ -131,7 +131,7 @@ proptest! {
         picks in proptest::collection::vec(any::<u32>(), 1_500),
     ) {
         let mut meter = Meter::new(16, 0);
-        let mut purses: Vec<Purses> = (0..nodes).map(|_| Purses::new(16, 0)).collect();
+        let mut purses: Vec<LocalBuckets> = (0..nodes).map(|_| LocalBuckets::new(16, 0)).collect();
         let rate = Rate { requests, window: std::time::Duration::from_secs(86_400) };
         let (me, now) = (client(1), Now(1));
         let mut granted = 0;
@@ -157,7 +157,7 @@ proptest! {
 
 #[test]
 fn a_refusal_is_remembered_and_a_loan_ends() {
-    let mut purses = Purses::new(16, 0);
+    let mut purses = LocalBuckets::new(16, 0);
     let mut meter = Meter::new(16, 0);
     let (rate, me) = (Rate::per_minute(1), client(1));
     let loan = meter.draw(&me, rate, Now(0), |_| 1);
@@ -182,9 +182,9 @@ fn a_refusal_is_remembered_and_a_loan_ends() {
 
 #[test]
 fn a_loan_is_renewed_before_it_ends_and_a_lender_that_died_is_not_waited_for() {
-    let (mut purses, mut meter) = (Purses::new(16, 0), Meter::new(16, 0));
+    let (mut purses, mut meter) = (LocalBuckets::new(16, 0), Meter::new(16, 0));
     let (rate, me) = (Rate::per_minute(1_000), client(1));
-    let mut lend = |purses: &mut Purses, at: u64, requests: u32| {
+    let mut lend = |purses: &mut LocalBuckets, at: u64, requests: u32| {
         let loan = meter.draw(&me, rate, Now(at), |_| requests);
         purses.put(&me, &loan, Now(at));
     };

@@ -31,7 +31,7 @@ use ultrakv_wire::NodeId;
 use self::pool::Pool;
 use super::address_book::{AddressBook, LaneError};
 use super::hello::Hello;
-use super::telemetry::Meters;
+use super::telemetry::TransportMetrics;
 use super::tls::Identity;
 use crate::peer::{Caller, Parcel, ParcelStream, PeerError, Responder};
 
@@ -163,7 +163,7 @@ struct Shared {
     responder: Arc<dyn Responder>,
     book: Arc<dyn AddressBook>,
     pools: RwLock<BTreeMap<NodeId, Arc<Pool>>>,
-    meters: Meters,
+    meters: TransportMetrics,
     requests: AtomicU64,
     stopping: AtomicBool,
     /// In kibibytes.
@@ -227,7 +227,7 @@ impl BulkLane {
             responder,
             book,
             pools: RwLock::default(),
-            meters: Meters::new("bulk"),
+            meters: TransportMetrics::new("bulk"),
             requests: AtomicU64::new(1),
             stopping: AtomicBool::new(false),
             request_room: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),

@@ -11,27 +11,27 @@ use parking_lot::Mutex;
 /// Part of all places that one address may take.
 const SHARE: usize = 4;
 
-/// Counts connections in the making.
+/// Counts and limits the handshakes in progress.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct HandshakeLimit {
     max: usize,
-    inside: Mutex<Inside>,
+    inside: Mutex<HandshakeCounts>,
 }
 
 #[derive(Debug, Default)]
-struct Inside {
+struct HandshakeCounts {
     all: usize,
     proven: BTreeMap<IpAddr, usize>,
 }
 
-/// A place at the gate, given back when dropped.
+/// The permit for one handshake, released on drop.
 #[derive(Debug)]
-pub(super) struct Pass {
-    gate: Arc<Gate>,
+pub(super) struct HandshakePermit {
+    gate: Arc<HandshakeLimit>,
     proven: Option<IpAddr>,
 }
 
-impl Gate {
+impl HandshakeLimit {
     pub(super) fn new(max: usize) -> Arc<Self> {
         Arc::new(Self {
             max,
@@ -40,7 +40,11 @@ impl Gate {
     }
 
     /// A place, or none when there is no room. An address that may be made up counts in all only, up to half.
-    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, is_proven: bool) -> Option<Pass> {
+    pub(super) fn enter(
+        self: &Arc<Self>,
+        from: IpAddr,
+        is_proven: bool,
+    ) -> Option<HandshakePermit> {
         let mut inside = self.inside.lock();
         let max = if is_proven { self.max } else { self.max / 2 };
         if inside.all >= max {
@@ -55,14 +59,14 @@ impl Gate {
         }
         inside.all += 1;
         drop(inside);
-        Some(Pass {
+        Some(HandshakePermit {
             gate: Arc::clone(self),
             proven: is_proven.then_some(from),
         })
     }
 }
 
-impl Drop for Pass {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
         let mut inside = self.gate.inside.lock();
         inside.all -= 1;
@@ -82,7 +86,7 @@ mod tests {
 
     #[test]
     fn made_up_addresses_take_half_and_one_machine_a_quarter() {
-        let gate = Gate::new(8);
+        let gate = HandshakeLimit::new(8);
         let address = |last: u8| IpAddr::from([127, 0, 0, last]);
         let unproven: Vec<_> = (0..9)
             .filter_map(|n| gate.enter(address(n), false))

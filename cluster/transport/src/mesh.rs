@@ -110,13 +110,13 @@ pub struct Mesh {
 struct Shared {
     plan: MeshPlan,
     peers: watch::Sender<Arc<[NodeId]>>,
-    life: ArcSwapOption<Life>,
+    life: ArcSwapOption<MeshInstance>,
     /// Sessions that are ready, and their numbers in the library.
     ready: Mutex<BTreeMap<NodeId, u64>>,
     presence: broadcast::Sender<Presence>,
 }
 
-struct Life {
+struct MeshInstance {
     actor: ActorRef<MeshMsg>,
 }
 

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Room for a number of things and of bytes.
+/// A limit on the number of items in flight and on their bytes.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct Capacity {
     count: AtomicUsize,
     bytes: AtomicUsize,
     count_max: usize,
     bytes_max: usize,
 }
 
-/// A place in a room, given back when dropped.
+/// A share of a [`Capacity`], released on drop.
 #[derive(Debug)]
-pub(super) struct Place {
-    room: Arc<Room>,
+pub(super) struct CapacityPermit {
+    room: Arc<Capacity>,
     bytes: usize,
 }
 
-impl Room {
+impl Capacity {
     pub(super) fn new(count_max: usize, bytes_max: usize) -> Arc<Self> {
         Arc::new(Self {
             count: AtomicUsize::new(0),
@@ -30,13 +30,13 @@ impl Room {
     }
 
     /// A place for one thing, or none when there is no room.
-    pub(super) fn take(self: &Arc<Self>, bytes: usize) -> Option<Place> {
+    pub(super) fn take(self: &Arc<Self>, bytes: usize) -> Option<CapacityPermit> {
         grow(&self.count, 1, self.count_max)?;
         if grow(&self.bytes, bytes, self.bytes_max).is_none() {
             self.count.fetch_sub(1, Ordering::Relaxed);
             return None;
         }
-        Some(Place {
+        Some(CapacityPermit {
             room: Arc::clone(self),
             bytes,
         })
@@ -48,7 +48,7 @@ impl Room {
     }
 }
 
-impl Drop for Place {
+impl Drop for CapacityPermit {
     fn drop(&mut self) {
         self.room.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.room.count.fetch_sub(1, Ordering::Relaxed);
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_full_room_takes_nothing_and_a_place_left_is_taken_again() {
-        let room = Room::new(2, 100);
+        let room = Capacity::new(2, 100);
         let first = room.take(60).unwrap();
         assert!(room.take(41).is_none(), "too many bytes");
         assert_eq!(room.count(), 1, "what was refused left nothing behind");

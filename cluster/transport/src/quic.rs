@@ -40,7 +40,7 @@ use ultrakv_wire::NodeId;
 use self::link::Peer;
 use super::address_book::{AddressBook, LaneError, LaneEvent, PeerState};
 use super::hello::Hello;
-use super::telemetry::Meters;
+use super::telemetry::TransportMetrics;
 use super::tls::Identity;
 use crate::peer::{Caller, Parcel, ParcelStream, PeerError, Responder};
 
@@ -155,7 +155,7 @@ struct Shared {
     book: Arc<dyn AddressBook>,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     events: broadcast::Sender<LaneEvent>,
-    meters: Meters,
+    meters: TransportMetrics,
     requests: AtomicU64,
     stopping: AtomicBool,
     /// In kibibytes.
@@ -234,7 +234,7 @@ impl QuicLane {
             book,
             peers: RwLock::default(),
             events: broadcast::Sender::new(EVENTS_MAX),
-            meters: Meters::new("quic"),
+            meters: TransportMetrics::new("quic"),
             requests: AtomicU64::new(1),
             stopping: AtomicBool::new(false),
             request_room: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),

@@ -10,13 +10,13 @@ use tokio::time::timeout;
 use ultrakv_wire::NodeId;
 
 use super::hello::refused;
-use super::telemetry::Meters;
+use super::telemetry::TransportMetrics;
 use crate::peer::{Parcel, Refused, Responder};
 
 /// The responder's answer, or why there is none.
 pub(super) async fn respond(
     responder: &dyn Responder,
-    meters: &Meters,
+    meters: &TransportMetrics,
     within: Duration,
     node: NodeId,
     ask: Parcel,

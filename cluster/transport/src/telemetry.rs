@@ -46,8 +46,8 @@ fn describe() {
     });
 }
 
-/// The metrics of one lane, looked up once.
-pub(super) struct Meters {
+/// The metrics of one transport, looked up once.
+pub(super) struct TransportMetrics {
     lane: &'static str,
     pub(super) asked: Counter,
     pub(super) answered: Counter,
@@ -58,7 +58,7 @@ pub(super) struct Meters {
     pub(super) bytes_in: Counter,
 }
 
-impl Meters {
+impl TransportMetrics {
     pub(super) fn new(lane: &'static str) -> Self {
         describe();
         Self {

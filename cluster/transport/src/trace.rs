@@ -144,9 +144,9 @@ mod tests {
 
     use super::*;
 
-    /// A header as an older build has it: it knows nothing of traces.
+    /// A header as an older build defines it, without the trace field.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Ask {
+    struct OldHeader {
         slot: u16,
         names: Vec<String>,
     }
@@ -160,8 +160,8 @@ mod tests {
         }
     }
 
-    fn asked() -> Ask {
-        Ask {
+    fn asked() -> OldHeader {
+        OldHeader {
             slot: 7,
             names: vec!["a".to_owned()],
         }
@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(marked(plain.clone()).header, plain.header, "for nobody");
         let told = within(origin("r-1"), async { marked(parcel(Kind::Entry)) }).await;
         assert_eq!(mark(&told), Some(origin("r-1")));
-        assert_eq!(told.header::<Ask>().unwrap(), asked());
+        assert_eq!(told.header::<OldHeader>().unwrap(), asked());
         assert_eq!(told.payload, plain.payload);
         assert_eq!(mark(&plain), None);
         let vote = within(origin("r-1"), async { marked(parcel(Kind::RaftVote)) }).await;

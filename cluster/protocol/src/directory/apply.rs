@@ -9,7 +9,7 @@ use ultrakv_wire::BootId;
 
 use super::batch::{Change, Section};
 use super::freeze::Frozen;
-use super::incarnation::{LIVES_MAX, Life, LifeNumber, LiveBits, Lives};
+use super::incarnation::{IncarnationNumber, Incarnations, LIVES_MAX, Life, LiveBits};
 use super::key::{DirectoryKey, Place};
 use super::partition::{Added, Addition, Holder, Partition, Row, Tally};
 use super::table::{Entry, Table};
@@ -99,32 +99,32 @@ impl Writer {
         self.charged_bytes() + RECORD_CHARGE_BYTES + BESIDE_CHARGE_BYTES <= self.bytes_max
     }
 
-    pub(super) fn sequence(&self, number: LifeNumber) -> u64 {
+    pub(super) fn sequence(&self, number: IncarnationNumber) -> u64 {
         self.sequences
             .get(usize::from(number))
             .copied()
             .unwrap_or(0)
     }
 
-    pub(super) fn set_sequence(&mut self, number: LifeNumber, sequence: u64) {
+    pub(super) fn set_sequence(&mut self, number: IncarnationNumber, sequence: u64) {
         if let Some(last) = self.sequences.get_mut(usize::from(number)) {
             *last = sequence;
         }
     }
 
-    pub(super) fn gain(&mut self, number: LifeNumber) {
+    pub(super) fn gain(&mut self, number: IncarnationNumber) {
         if let Some(held) = self.held.get_mut(usize::from(number)) {
             *held += 1;
         }
     }
 
-    fn lose(&mut self, number: LifeNumber) {
+    fn lose(&mut self, number: IncarnationNumber) {
         if let Some(held) = self.held.get_mut(usize::from(number)) {
             *held -= 1;
         }
     }
 
-    pub(super) fn stats(&self, lives: &Lives) -> DirectoryStats {
+    pub(super) fn stats(&self, lives: &Incarnations) -> DirectoryStats {
         let numbered = (0..).zip(self.held.iter());
         let (mut holders, mut void_holders) = (0, 0);
         for (number, held) in numbered {
@@ -450,7 +450,7 @@ struct Writing<'a> {
 }
 
 /// The number of a life, and the one from before an inventory.
-type Numbers = (LifeNumber, Option<LifeNumber>);
+type Numbers = (IncarnationNumber, Option<IncarnationNumber>);
 
 fn change_one(
     writer: &mut Writer,

@@ -29,8 +29,8 @@ pub struct Life {
     pub boot: BootId,
 }
 
-/// The number of a life in records.
-pub(super) type LifeNumber = u16;
+/// The small number that stands for a shard incarnation in records.
+pub(super) type IncarnationNumber = u16;
 
 /// Which numbers live: half a kilobyte, so that it stays in the first cache of a core that looks up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,12 +38,12 @@ pub(super) struct LiveBits([u64; WORDS]);
 
 impl LiveBits {
     #[inline]
-    pub(super) fn is_live(&self, number: LifeNumber) -> bool {
+    pub(super) fn is_live(&self, number: IncarnationNumber) -> bool {
         let word = self.0.get(usize::from(number / 64)).copied().unwrap_or(0);
         word >> (number % 64) & 1 == 1
     }
 
-    fn set(&mut self, number: LifeNumber, live: bool) {
+    fn set(&mut self, number: IncarnationNumber, live: bool) {
         if let Some(word) = self.0.get_mut(usize::from(number / 64)) {
             let bit = 1 << (number % 64);
             *word = if live { *word | bit } else { *word & !bit };
@@ -71,21 +71,21 @@ pub(super) struct Numbered {
 /// What is known of a life that lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Current {
-    pub(super) number: LifeNumber,
+    pub(super) number: IncarnationNumber,
     /// While an inventory runs, the number under which records from before it are still shown.
-    pub(super) before: Option<LifeNumber>,
+    pub(super) before: Option<IncarnationNumber>,
 }
 
-/// All lives that the directory knows.
+/// All shard incarnations that the directory knows.
 #[derive(Clone, Debug)]
-pub(super) struct Lives {
+pub(super) struct Incarnations {
     pub(super) live: LiveBits,
     numbered: Vec<Option<Numbered>>,
     by_boot: BTreeMap<BootId, Current>,
     by_shard: BTreeMap<(NodeId, u16), BootId>,
 }
 
-impl Lives {
+impl Incarnations {
     pub(super) const fn new() -> Self {
         Self {
             live: LiveBits([0; WORDS]),
@@ -105,18 +105,18 @@ impl Lives {
     }
 
     /// The life of a number, when it lives.
-    pub(super) fn life(&self, number: LifeNumber) -> Option<Life> {
+    pub(super) fn life(&self, number: IncarnationNumber) -> Option<Life> {
         let numbered = self.numbered(number)?;
         (numbered.state == State::Live).then_some(numbered.life)
     }
 
-    pub(super) fn numbered(&self, number: LifeNumber) -> Option<Numbered> {
+    pub(super) fn numbered(&self, number: IncarnationNumber) -> Option<Numbered> {
         self.numbered.get(usize::from(number)).copied().flatten()
     }
 
     /// Every number that is not free, in order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (LifeNumber, Numbered)> {
-        let numbers = 0..LifeNumber::MAX;
+    pub(super) fn iter(&self) -> impl Iterator<Item = (IncarnationNumber, Numbered)> {
+        let numbers = 0..IncarnationNumber::MAX;
         numbers
             .zip(&self.numbered)
             .filter_map(|(number, numbered)| Some((number, (*numbered)?)))
@@ -167,17 +167,19 @@ impl Lives {
         }
     }
 
-    fn set_void(&mut self, number: LifeNumber) {
+    fn set_void(&mut self, number: IncarnationNumber) {
         self.live.set(number, false);
         if let Some(Some(numbered)) = self.numbered.get_mut(usize::from(number)) {
             numbered.state = State::Void;
         }
     }
 
-    fn take(&mut self, life: Life) -> Option<LifeNumber> {
+    fn take(&mut self, life: Life) -> Option<IncarnationNumber> {
         let free = self.numbered.iter().position(Option::is_none);
         let at = free.unwrap_or(self.numbered.len());
-        let number = LifeNumber::try_from(at).ok().filter(|_| at < LIVES_MAX)?;
+        let number = IncarnationNumber::try_from(at)
+            .ok()
+            .filter(|_| at < LIVES_MAX)?;
         if at == self.numbered.len() {
             self.numbered.push(None);
         }
@@ -193,7 +195,7 @@ impl Lives {
 
     /// Begins an inventory: the life goes on under a new number, and what it claimed so far is shown until the end.
     /// The answer is the new number; none when the life is not known or no number is free.
-    pub(super) fn begin_inventory(&mut self, boot: BootId) -> Option<LifeNumber> {
+    pub(super) fn begin_inventory(&mut self, boot: BootId) -> Option<IncarnationNumber> {
         let current = self.by_boot.get(&boot).copied()?;
         let number = self.take(self.life(current.number)?)?;
         // What an inventory listed that did not end is from before, as what it was to replace was.
@@ -242,7 +244,7 @@ impl Lives {
     }
 
     /// Whether the sweep that runs frees a number at its end.
-    pub(super) fn is_sweeping(&self, number: LifeNumber) -> bool {
+    pub(super) fn is_sweeping(&self, number: IncarnationNumber) -> bool {
         self.numbered(number)
             .is_some_and(|numbered| numbered.state == State::Sweeping)
     }
@@ -256,8 +258,8 @@ impl Lives {
         live == owned && (is_sweeping || states().all(|state| state != State::Sweeping))
     }
 
-    /// Puts a number of a snapshot back; [`Lives::restore`] follows for those that live.
-    pub(super) fn put(&mut self, number: LifeNumber, numbered: Numbered) {
+    /// Puts a number of a snapshot back; [`Incarnations::restore`] follows for those that live.
+    pub(super) fn put(&mut self, number: IncarnationNumber, numbered: Numbered) {
         let at = usize::from(number);
         if self.numbered.len() <= at {
             self.numbered.resize(at + 1, None);

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use super::incarnation::{LifeNumber, LiveBits};
+use super::incarnation::{IncarnationNumber, LiveBits};
 use super::key::{DirectoryKey, Form};
 use super::table::{Entry, Table};
 
@@ -27,7 +27,7 @@ const STATE_LEN_SHIFT: u32 = 2;
 #[repr(align(32))]
 pub(super) struct Row {
     key: DirectoryKey,
-    lives: [LifeNumber; IN_ROW],
+    lives: [IncarnationNumber; IN_ROW],
     forms: [u8; IN_ROW],
     /// From the lowest bit: whether the row is taken, whether holders lie beside it, and three bits of holders in it.
     state: u32,
@@ -108,7 +108,7 @@ impl Row {
 /// A life that has the block, and in which form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Holder {
-    pub(super) life: LifeNumber,
+    pub(super) life: IncarnationNumber,
     pub(super) form: Form,
 }
 
@@ -142,7 +142,7 @@ pub(super) struct Addition {
     pub(super) key: DirectoryKey,
     pub(super) holder: Holder,
     /// The number of the same life from before an inventory.
-    pub(super) before: Option<LifeNumber>,
+    pub(super) before: Option<IncarnationNumber>,
     /// Whether the directory may list one block more.
     pub(super) room: bool,
 }
@@ -229,7 +229,7 @@ impl Partition {
         addition: &Addition,
         live: &LiveBits,
         tally: &mut Tally,
-        dropped: &mut Vec<LifeNumber>,
+        dropped: &mut Vec<IncarnationNumber>,
     ) -> Added {
         let Addition {
             key,
@@ -245,7 +245,7 @@ impl Partition {
         let mut holders: Vec<Holder> = row
             .map(|row| self.holders(row).collect())
             .unwrap_or_default();
-        let same = |life: LifeNumber| move |held: &Holder| held.life == life;
+        let same = |life: IncarnationNumber| move |held: &Holder| held.life == life;
         let outcome = if let Some(at) = holders.iter().position(same(holder.life)) {
             replace(&mut holders, at, holder);
             Added::Known
@@ -282,7 +282,7 @@ impl Partition {
     pub(super) fn strike(
         &mut self,
         key: DirectoryKey,
-        mut strike: impl FnMut(LifeNumber) -> bool,
+        mut strike: impl FnMut(IncarnationNumber) -> bool,
         tally: &mut Tally,
     ) {
         let Some(row) = self.rows.get(key) else {

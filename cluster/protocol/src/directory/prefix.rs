@@ -7,7 +7,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use ultrakv_cache::{BlockAddress, near};
 use ultrakv_wire::NodeId;
 
-use super::incarnation::{Life, LifeNumber, Lives};
+use super::incarnation::{IncarnationNumber, Incarnations, Life};
 use super::key::{Accept, DirectoryKey, Form, Place, Tier};
 use super::partition::{Holder, Partition, Row};
 use super::table::Entry;
@@ -38,7 +38,7 @@ pub struct RunHolder {
     pub held: u16,
     /// The slowest tier among them.
     pub tier: Tier,
-    number: LifeNumber,
+    number: IncarnationNumber,
 }
 
 /// The longest prefix of a chain; one is kept by a caller, so that asking allocates nothing.
@@ -48,7 +48,7 @@ pub struct Prefix {
     runs: Vec<PrefixRun>,
     holders: Vec<RunHolder>,
     lives: Vec<Life>,
-    numbers: Vec<LifeNumber>,
+    numbers: Vec<IncarnationNumber>,
 }
 
 impl Prefix {
@@ -86,7 +86,7 @@ impl Prefix {
     }
 
     /// Puts names to numbers, while nobody can give a number to another life.
-    fn name(&mut self, lives: &Lives) {
+    fn name(&mut self, lives: &Incarnations) {
         for holder in &mut self.holders {
             let known = self
                 .numbers
@@ -276,7 +276,7 @@ impl Piece<'_> {
     /// piece are asked for.
     fn find(
         &self,
-        lives: &Lives,
+        lives: &Incarnations,
         accept: Accept,
         found: &mut Prefix,
         next: Option<&Self>,
@@ -324,7 +324,7 @@ impl Piece<'_> {
     fn note(
         &self,
         alike: Option<(&Row, u16)>,
-        (lives, accept): (&Lives, Accept),
+        (lives, accept): (&Incarnations, Accept),
         (first, found): (usize, &mut Prefix),
     ) {
         let Some((row, bits)) = alike else {
@@ -337,7 +337,7 @@ impl Piece<'_> {
     }
 }
 
-fn is_taken(holder: Holder, lives: &Lives, accept: Accept) -> bool {
+fn is_taken(holder: Holder, lives: &Incarnations, accept: Accept) -> bool {
     lives.live.is_live(holder.life) && accept.takes(holder.form)
 }
 
@@ -358,7 +358,7 @@ fn note(holders: &mut Vec<RunHolder>, first: usize, holder: Holder, bits: u16) {
     }
 }
 
-fn named(partition: &Partition, row: &Row, lives: &Lives) -> Vec<BlockHolder> {
+fn named(partition: &Partition, row: &Row, lives: &Incarnations) -> Vec<BlockHolder> {
     let holders = partition.holders(row);
     let living = holders.filter_map(|holder| {
         Some(BlockHolder {

@@ -18,7 +18,9 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::Directory;
 use super::apply::{Sweep, Writer};
-use super::incarnation::{Current, LIVES_MAX, Life, LifeNumber, Lives, Numbered, State};
+use super::incarnation::{
+    Current, IncarnationNumber, Incarnations, LIVES_MAX, Life, Numbered, State,
+};
 use super::key::{DirectoryKey, Form, Place};
 use super::partition::{HOLDERS_MAX, Holder, Partition};
 use super::table::Entry;
@@ -173,7 +175,7 @@ fn checksum(head: &[u8], body: &[u8]) -> u64 {
 }
 
 /// What is not rows.
-pub(super) fn encode_head(writer: &Writer, lives: &Lives) -> Vec<u8> {
+pub(super) fn encode_head(writer: &Writer, lives: &Incarnations) -> Vec<u8> {
     let mut bytes = writer.bytes_max.to_le_bytes().to_vec();
     bytes.push(u8::from(writer.sweep.is_some()));
     if let Some(sweep) = writer.sweep {
@@ -325,7 +327,7 @@ impl Reader<'_> {
 #[derive(Debug)]
 pub struct Rebuild {
     writer: Writer,
-    lives: Lives,
+    lives: Incarnations,
     partitions: Vec<Partition>,
     /// Rows of the slot at hand, which the next chunk may go on with.
     rows: Vec<RowRead>,
@@ -341,7 +343,7 @@ impl Rebuild {
     pub fn new(bytes_max: u64) -> Self {
         Self {
             writer: Writer::new(bytes_max),
-            lives: Lives::new(),
+            lives: Incarnations::new(),
             partitions: Vec::new(),
             rows: Vec::new(),
             slot: 0,
@@ -530,7 +532,7 @@ fn open(chunk: &[u8]) -> Result<(u8, u32, &[u8]), SnapshotError> {
     Ok((kind, number, body))
 }
 
-fn read_numbered(reader: &mut Reader<'_>) -> Option<(LifeNumber, Numbered)> {
+fn read_numbered(reader: &mut Reader<'_>) -> Option<(IncarnationNumber, Numbered)> {
     let number = reader
         .u16()
         .filter(|number| usize::from(*number) < LIVES_MAX)?;

@@ -22,7 +22,7 @@ pub use stage::SlotsStage;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::NodeId;
 
-use self::sums::Sums;
+use self::sums::SlotTotals;
 use super::member::{MemberState, Members};
 use crate::Epoch;
 use crate::replica::{Ownership, Wish};
@@ -122,7 +122,7 @@ pub struct Slots {
     chunks: Vec<Arc<[SlotRecord]>>,
     plan: u64,
     revision: u64,
-    sums: Sums,
+    sums: SlotTotals,
 }
 
 impl Default for Slots {
@@ -132,9 +132,9 @@ impl Default for Slots {
             chunks: vec![chunk; usize::from(CHUNKS)],
             plan: 0,
             revision: 0,
-            sums: Sums {
+            sums: SlotTotals {
                 ownerless: SLOT_COUNT.into(),
-                ..Sums::default()
+                ..SlotTotals::default()
             },
         }
     }

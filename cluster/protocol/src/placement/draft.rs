@@ -13,7 +13,7 @@ use super::{PlanNode, Quota, Share, Targets};
 
 /// A node that may hold slots.
 #[derive(Clone, Debug)]
-pub(super) struct Spot {
+pub(super) struct DraftNode {
     pub(super) id: NodeId,
     pub(super) weight: u64,
     pub(super) zone: usize,
@@ -21,7 +21,7 @@ pub(super) struct Spot {
     seed: u64,
 }
 
-impl Spot {
+impl DraftNode {
     /// How much this node is for this slot: as good as random, and the same everywhere.
     pub(super) const fn score(&self, slot: usize) -> u64 {
         // The finishing steps of SplitMix64 (Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators").
@@ -85,7 +85,7 @@ impl Tally {
 /// The plan in the making.
 #[derive(Clone, Debug)]
 pub(super) struct Draft {
-    pub(super) spots: Vec<Spot>,
+    pub(super) spots: Vec<DraftNode>,
     pub(super) rows: Vec<Row>,
     /// How many a slot is to have.
     pub(super) copies: usize,
@@ -110,7 +110,7 @@ impl Draft {
                 label => *labels.entry(label).or_insert(fresh),
             };
             zones += usize::from(zone == fresh);
-            spots.push(Spot {
+            spots.push(DraftNode {
                 id: *id,
                 weight: node.capacity_bytes,
                 zone,

@@ -14,15 +14,15 @@ struct Promotion {
     to: usize,
 }
 
-/// Owners under way to their quotas.
-struct Hands {
+/// The slots' owners while they are being adjusted to the quotas.
+struct OwnerAssignment {
     /// How many slots each owns more than its quota, or fewer.
     excess: Tally,
     /// The owner of each slot; none while it has none.
     owners: Vec<Option<usize>>,
 }
 
-impl Hands {
+impl OwnerAssignment {
     fn lacks(&self, at: usize) -> bool {
         self.excess.get(at) < 0
     }
@@ -45,7 +45,7 @@ impl Hands {
 
 /// Gives every slot an owner, and the copies that it had.
 pub(super) fn assign(draft: &mut Draft, quotas: &[Quota]) {
-    let mut hands = Hands {
+    let mut hands = OwnerAssignment {
         excess: Tally::new(draft.spots.len()),
         owners: draft.rows.iter().map(|row| row.had_owner).collect(),
     };
@@ -64,7 +64,7 @@ pub(super) fn assign(draft: &mut Draft, quotas: &[Quota]) {
 }
 
 /// First to those that hold a copy: nothing has to be fetched, and the slot is served again at once.
-fn promote(draft: &Draft, hands: &mut Hands) {
+fn promote(draft: &Draft, hands: &mut OwnerAssignment) {
     let mut promotions = Vec::new();
     for (slot, row) in draft.rows.iter().enumerate() {
         if !hands.may_go(slot, row.had_owner) {
@@ -90,7 +90,7 @@ fn promote(draft: &Draft, hands: &mut Hands) {
 }
 
 /// Then what is left, wherever there is room.
-fn hand_out(draft: &Draft, hands: &mut Hands) {
+fn hand_out(draft: &Draft, hands: &mut OwnerAssignment) {
     let mut going: Vec<(bool, u64, usize)> = Vec::new();
     for (slot, row) in draft.rows.iter().enumerate() {
         let owner = hands.owners.get(slot).copied().flatten();

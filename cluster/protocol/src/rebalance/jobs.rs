@@ -45,15 +45,15 @@ pub(super) fn halt(view: &View) -> Option<JobState> {
     last.map(|job| job.state)
 }
 
-/// What a job should say next: state, reason, done and total.
-struct Word {
+/// The next status to record for a job: state, reason, done and total.
+struct JobStatus {
     state: JobState,
     reason: String,
     done: u32,
     total: u32,
 }
 
-impl Word {
+impl JobStatus {
     fn running(job: &Job, reason: &str, done: u32, total: u32) -> Self {
         Self {
             state: job.state,
@@ -145,16 +145,18 @@ impl Steward {
         since.is_some_and(|since| now.since_ms(*since) < self.rules.grace_ms)
     }
 
-    fn rebalance(&self, view: &View, job: &Job, commands: &mut Vec<Command>) -> Word {
+    fn rebalance(&self, view: &View, job: &Job, commands: &mut Vec<Command>) -> JobStatus {
         let unsettled = view.slots().unsettled();
         let total = job.total.max(unsettled);
         if job.state == JobState::Cancelling {
             return match halt(view) {
                 Some(_) if self.is_planning => {
-                    Word::running(job, "stops where the slots are", total - unsettled, total)
+                    JobStatus::running(job, "stops where the slots are", total - unsettled, total)
                 }
-                Some(_) => Word::over(JobState::Cancelled, STAYS, job),
-                None => Word::over(JobState::Cancelled, "cancelled; slots move for others", job),
+                Some(_) => JobStatus::over(JobState::Cancelled, STAYS, job),
+                None => {
+                    JobStatus::over(JobState::Cancelled, "cancelled; slots move for others", job)
+                }
             };
         }
         let emptied = view.members().present().filter(|(node, record)| {
@@ -171,7 +173,7 @@ impl Steward {
             }
         }));
         if commands.len() > before {
-            return Word::running(
+            return JobStatus::running(
                 job,
                 "members that were emptied take slots again",
                 job.done,
@@ -179,21 +181,21 @@ impl Steward {
             );
         }
         if unsettled == 0 && !self.is_planning {
-            return Word {
+            return JobStatus {
                 state: JobState::Done,
                 reason: String::new(),
                 done: total,
                 total,
             };
         }
-        Word::running(job, "slots are moving", total - unsettled, total)
+        JobStatus::running(job, "slots are moving", total - unsettled, total)
     }
 
     /// Proposes what a job has to say: at once when it is over or has another reason, else not too often.
     fn tell(
         &mut self,
         job: &Job,
-        word: Word,
+        word: JobStatus,
         world: &StewardWorld<'_>,
         commands: &mut Vec<Command>,
     ) {
@@ -247,26 +249,26 @@ fn see_to_leaving(view: &View, job: &Job, commands: &mut Vec<Command>) {
     });
 }
 
-fn join(view: &View, job: &Job, counts: SlotCounts) -> Word {
+fn join(view: &View, job: &Job, counts: SlotCounts) -> JobStatus {
     let total = counts.target_owned + counts.target_following;
     let done = total.saturating_sub(counts.arriving);
     if job.state == JobState::Cancelling {
-        return Word::over(JobState::Cancelled, "cancelled; its slots go back", job);
+        return JobStatus::over(JobState::Cancelled, "cancelled; its slots go back", job);
     }
     let Some(record) = job.kind.node().and_then(|node| view.members().get(node)) else {
-        return Word::over(JobState::Failed, "the node is no member any more", job);
+        return JobStatus::over(JobState::Failed, "the node is no member any more", job);
     };
     match record.state {
-        MemberState::Left => Word::over(JobState::Failed, "the node left", job),
-        MemberState::Down => Word::running(job, "the node is down", done, total),
-        _ if total > 0 && view.slots().unsettled() == 0 => Word {
+        MemberState::Left => JobStatus::over(JobState::Failed, "the node left", job),
+        MemberState::Down => JobStatus::running(job, "the node is down", done, total),
+        _ if total > 0 && view.slots().unsettled() == 0 => JobStatus {
             state: JobState::Done,
             reason: String::new(),
             done: total,
             total,
         },
-        _ if total == 0 => Word::running(job, "waits for the plan", done, total),
-        _ => Word::running(job, "slots are moving", done, total),
+        _ if total == 0 => JobStatus::running(job, "waits for the plan", done, total),
+        _ => JobStatus::running(job, "slots are moving", done, total),
     }
 }
 
@@ -276,9 +278,9 @@ fn drain(
     (node, counts): (NodeId, SlotCounts),
     may_return: bool,
     commands: &mut Vec<Command>,
-) -> Word {
+) -> JobStatus {
     let Some(record) = view.members().get(node) else {
-        return Word::over(JobState::Failed, "the node is no member any more", job);
+        return JobStatus::over(JobState::Failed, "the node is no member any more", job);
     };
     let life = Incarnation {
         node,
@@ -288,9 +290,9 @@ fn drain(
     if job.state == JobState::Cancelling {
         if record.state == MemberState::Draining {
             go(MemberState::Draining, MemberState::Up);
-            return Word::running(job, "the node takes slots again", job.done, job.total);
+            return JobStatus::running(job, "the node takes slots again", job.done, job.total);
         }
-        return Word::over(JobState::Cancelled, "cancelled", job);
+        return JobStatus::over(JobState::Cancelled, "cancelled", job);
     }
     if matches!(record.state, MemberState::Up) {
         go(MemberState::Up, MemberState::Draining);
@@ -306,18 +308,20 @@ fn drain(
         .present()
         .all(|(other, record)| other == node || record.state != MemberState::Up);
     match record.state {
-        MemberState::Left => Word::over(JobState::Done, "the node left", job),
-        _ if is_only => Word::running(job, "no other node is up to take its slots", done, total),
+        MemberState::Left => JobStatus::over(JobState::Done, "the node left", job),
+        _ if is_only => {
+            JobStatus::running(job, "no other node is up to take its slots", done, total)
+        }
         // It may only be starting again: what is over now would not hold for its next life.
         MemberState::Down if held == 0 && may_return => {
-            Word::running(job, "the node is down and may come back", done, total)
+            JobStatus::running(job, "the node is down and may come back", done, total)
         }
-        MemberState::Down if held == 0 => Word::over(
+        MemberState::Down if held == 0 => JobStatus::over(
             JobState::Done,
             "the node is down; its blocks were not moved",
             job,
         ),
-        MemberState::Down => Word::running(
+        MemberState::Down => JobStatus::running(
             job,
             "the node is down and alone has some slots",
             done,
@@ -325,10 +329,10 @@ fn drain(
         ),
         // What is left are its blocks, which only the node itself can bring away and report.
         _ if held == 0 && job.reason.starts_with(DRAIN_BLOCKS) => {
-            Word::running(job, &job.reason, done, total)
+            JobStatus::running(job, &job.reason, done, total)
         }
-        _ if held == 0 => Word::running(job, DRAIN_BLOCKS, done, total),
-        _ => Word::running(job, "slots are moving", done, total),
+        _ if held == 0 => JobStatus::running(job, DRAIN_BLOCKS, done, total),
+        _ => JobStatus::running(job, "slots are moving", done, total),
     }
 }
 

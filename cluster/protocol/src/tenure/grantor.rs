@@ -57,7 +57,7 @@ pub struct StillHeld {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Standing {
+struct GrantState {
     /// When this leadership first saw the life.
     since_us: u64,
     /// When all that was granted is certainly over, on the leader's clock; it may be granted nothing and have only
@@ -67,7 +67,7 @@ struct Standing {
     is_barred: bool,
 }
 
-impl Standing {
+impl GrantState {
     const fn first_seen(since_us: u64) -> Self {
         Self {
             since_us,
@@ -78,7 +78,7 @@ impl Standing {
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingRound {
     round: Round,
     began_us: u64,
     asks: BTreeMap<Incarnation, TenureAsk>,
@@ -92,10 +92,10 @@ pub struct Grantor {
     began_us: Option<u64>,
     /// The latest question of each node that no round has taken yet.
     waiting: BTreeMap<Incarnation, TenureAsk>,
-    under_way: Option<Asked>,
+    under_way: Option<PendingRound>,
     /// The life that led before.
     former: Option<Incarnation>,
-    standings: BTreeMap<Incarnation, Standing>,
+    standings: BTreeMap<Incarnation, GrantState>,
 }
 
 impl Grantor {
@@ -125,7 +125,7 @@ impl Grantor {
     /// not ask while this leader could not answer needs time to ask.
     #[must_use]
     pub fn steady_us_min(&self, node: Incarnation) -> u64 {
-        let was_granted = |standing: &Standing| standing.until_us.is_some();
+        let was_granted = |standing: &GrantState| standing.until_us.is_some();
         if self.standings.get(&node).is_some_and(was_granted) {
             self.timing.patience_us
         } else {
@@ -170,7 +170,7 @@ impl Grantor {
         self.rounds += 1;
         let round = Round(self.rounds);
         self.began_us = Some(now_us);
-        self.under_way = Some(Asked {
+        self.under_way = Some(PendingRound {
             round,
             began_us: now_us,
             asks: std::mem::take(&mut self.waiting),
@@ -196,7 +196,7 @@ impl Grantor {
                 continue;
             }
             let standing = self.standings.entry(holder);
-            let standing = standing.or_insert(Standing::first_seen(asked.began_us));
+            let standing = standing.or_insert(GrantState::first_seen(asked.began_us));
             if !standing.is_barred {
                 standing.until_us = standing.until_us.max(Some(until_us));
                 grants.push(TenureGrant {
@@ -226,7 +226,7 @@ impl Grantor {
         let is_overdue = |node: &Incarnation| {
             let patience_us = self.patience_us(*node);
             let standing = self.standings.entry(*node);
-            let standing = standing.or_insert(Standing::first_seen(now_us));
+            let standing = standing.or_insert(GrantState::first_seen(now_us));
             let over_us = standing.until_us;
             now_us >= over_us.unwrap_or(standing.since_us.saturating_add(patience_us))
         };
@@ -243,7 +243,7 @@ impl Grantor {
     /// [`StillHeld`] while it may hold a tenure of this leadership.
     pub fn declare_down(&mut self, node: Incarnation, now_us: u64) -> Result<(), StillHeld> {
         let standing = self.standings.entry(node);
-        let standing = standing.or_insert(Standing::first_seen(now_us));
+        let standing = standing.or_insert(GrantState::first_seen(now_us));
         match standing.until_us {
             Some(until_us) if now_us < until_us => Err(StillHeld { until_us }),
             _ => {

@@ -26,8 +26,8 @@ const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
 type Waiting = BTreeMap<Incarnation, (TenureAsk, oneshot::Sender<TenureAnswer>)>;
 
-/// Questions that wait for the next round.
-pub(super) struct Desk {
+/// Tenure requests that wait for the next round.
+pub(super) struct RequestQueue {
     /// None once it is closed.
     waiting: Mutex<Option<Waiting>>,
     news: Notify,
@@ -57,7 +57,7 @@ fn alive(view: &View) -> Vec<Incarnation> {
         .collect()
 }
 
-impl Desk {
+impl RequestQueue {
     /// Without a question.
     pub(super) fn new() -> Self {
         Self {
@@ -157,7 +157,7 @@ impl Leadership {
         }
     }
 
-    async fn step(&mut self, desk: &Desk) {
+    async fn step(&mut self, desk: &RequestQueue) {
         tokio::select! {
             () = desk.news.notified() => {}
             () = tokio::time::sleep(LOOK_EVERY) => {}
@@ -225,7 +225,7 @@ impl Leadership {
     }
 
     /// One round, if one is due. Whether leadership was confirmed.
-    async fn round(&mut self, desk: &Desk) -> bool {
+    async fn round(&mut self, desk: &RequestQueue) -> bool {
         if let Some(waiting) = &*desk.waiting.lock() {
             for (ask, _) in waiting.values() {
                 self.grantor.asked(*ask);

@@ -20,7 +20,7 @@ use ultrakv_cluster_transport::peer::{Parcel, Refused};
 use ultrakv_wire::frame::Kind;
 use ultrakv_wire::{Incarnation, NodeId};
 
-use super::leader::Desk;
+use super::leader::RequestQueue;
 use super::{TenureAnswer, TenureCell};
 use crate::{Consensus, Loops, micros};
 
@@ -55,13 +55,13 @@ impl TenurePlan {
     }
 }
 
-/// A question and its answer, when one came.
-type Asked = (u64, Option<TenureAnswer>);
+/// When a tenure request was sent, and its response if one came.
+type TenureExchange = (u64, Option<TenureAnswer>);
 
 struct Shared {
     consensus: Consensus,
     plan: TenurePlan,
-    desk: Arc<Desk>,
+    desk: Arc<RequestQueue>,
     cell: Arc<TenureCell>,
     holder: Mutex<Holder>,
     told: watch::Receiver<u64>,
@@ -89,7 +89,7 @@ impl Tenures {
     pub fn start(consensus: Consensus, plan: TenurePlan, told: watch::Receiver<u64>) -> Self {
         let longest_us = micros(consensus.timing().election_max);
         let tenure_us = GrantorTiming::of_election_timeout(longest_us).tenure_us;
-        let desk = Arc::new(Desk::new());
+        let desk = Arc::new(RequestQueue::new());
         let shared = Arc::new(Shared {
             cell: Arc::new(TenureCell::new(consensus.clock().clone())),
             holder: Mutex::new(Holder::new(plan.me, tenure_us)),
@@ -176,7 +176,8 @@ impl Shared {
     async fn hold(self: Arc<Self>) {
         let mut tick = tokio::time::interval(self.plan.ask_every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut asked: FuturesUnordered<BoxFuture<'static, Asked>> = FuturesUnordered::new();
+        let mut asked: FuturesUnordered<BoxFuture<'static, TenureExchange>> =
+            FuturesUnordered::new();
         let mut back: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut points = VecDeque::new();
         let mut back_after_us = 0;
@@ -210,7 +211,7 @@ impl Shared {
     }
 
     /// Asks one question. Its time is read before it leaves.
-    fn ask(self: Arc<Self>, leader: NodeId) -> BoxFuture<'static, Asked> {
+    fn ask(self: Arc<Self>, leader: NodeId) -> BoxFuture<'static, TenureExchange> {
         let sent_us = self.consensus.clock().boot_us();
         let told = *self.told.borrow();
         let ask = self.holder.lock().ask(sent_us, told);

@@ -9,7 +9,7 @@ use ultrakv_cluster_protocol::tenure::TenureAsk;
 use ultrakv_cluster_transport::peer::Parcel;
 use ultrakv_wire::frame::Kind;
 
-use crate::tests::fixture::{Bench, Node, TIMING, id, leader_of, until};
+use crate::tests::fixture::{Node, TIMING, TestCluster, id, leader_of, until};
 
 /// Watches one node's view at each of its changes: whenever another node is down in it, that node holds nothing.
 fn guard(viewer: &Arc<Node>, watched: &[Arc<Node>]) -> JoinHandle<usize> {
@@ -38,7 +38,7 @@ fn guard(viewer: &Arc<Node>, watched: &[Arc<Node>]) -> JoinHandle<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_cut_off_is_down_after_its_tenure_and_comes_back() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     let guards: Vec<_> = nodes.iter().map(|viewer| guard(viewer, &nodes)).collect();
     let boot = nodes[2].life.boot;
@@ -78,7 +78,7 @@ async fn who_is_cut_off_is_down_after_its_tenure_and_comes_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_leader_is_down_and_the_others_serve_on() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     let guards: Vec<_> = nodes.iter().map(|viewer| guard(viewer, &nodes)).collect();
     let took = bench.clock.stopwatch();
@@ -115,7 +115,7 @@ async fn a_lost_leader_is_down_and_the_others_serve_on() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_a_calm_network_nobody_is_called_down() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     let standing = || {
         let view = nodes[0].consensus.view();
@@ -159,7 +159,7 @@ async fn in_a_calm_network_nobody_is_called_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_purge_waits_for_a_node_that_is_down_until_it_is_said_to_be_gone() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     bench.write(&nodes[0], "a").await.unwrap();
     bench.net.cut_off(3, [1, 2]);
@@ -196,7 +196,7 @@ async fn a_purge_waits_for_a_node_that_is_down_until_it_is_said_to_be_gone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_asks_for_another_and_only_the_leader_grants() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(2).await;
     let ask = TenureAsk {
         holder: nodes[1].life,

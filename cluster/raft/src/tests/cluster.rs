@@ -9,7 +9,7 @@ use ultrakv_cluster_protocol::metadata::{Command, DirectoryBatch, Done, Outcome,
 use ultrakv_cluster_transport::peer::Parcel;
 use ultrakv_wire::frame::Kind;
 
-use super::fixture::{Bench, LONG, TIMING, id, leader_of, service, until};
+use super::fixture::{LONG, TIMING, TestCluster, id, leader_of, service, until};
 use crate::log::{Disk, DiskError, MemoryDisk, Pair};
 use crate::rpc::VoteHead;
 use crate::types::{RaftId, Vote};
@@ -17,7 +17,7 @@ use crate::{ControlError, RaftRole, SnapshotRules, Storage};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_of_one_needs_no_disk_and_no_peers() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     bench.store(1, Storage::Memory);
     bench.snapshots = SnapshotRules {
         log_bytes_min: 64 << 10,
@@ -59,7 +59,7 @@ async fn a_cluster_of_one_needs_no_disk_and_no_peers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_changes_and_reads_the_same_state() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     for (number, node) in nodes.iter().enumerate() {
         let name = format!("of-{number}");
@@ -95,7 +95,7 @@ async fn every_node_changes_and_reads_the_same_state() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_newer_than_the_clusters_version_is_refused_and_never_logged() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(2).await;
     bench.write(&nodes[0], "a").await.unwrap();
     let order = Command::StrategySet {
@@ -139,7 +139,7 @@ async fn a_command_newer_than_the_clusters_version_is_refused_and_never_logged()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_disk_and_founded_a_second_cluster_learns_of_the_first() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let one = bench.start(1).await;
     bench.found(&one).await;
     let former = RaftId {
@@ -174,7 +174,7 @@ async fn a_node_that_lost_its_disk_and_founded_a_second_cluster_learns_of_the_fi
 /// there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_command_is_lost_with_its_leader() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let mut nodes = bench.cluster(3).await;
     let (mut acknowledged, mut denied) = (BTreeSet::new(), BTreeSet::new());
     for round in 0..3 {
@@ -237,7 +237,7 @@ async fn no_acknowledged_command_is_lost_with_its_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_restarts_keeps_its_word_for_the_longest_timeout() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let folder = bench.path("sled");
     bench.store(3, Storage::Folder(folder));
     let nodes = bench.cluster(3).await;
@@ -309,7 +309,7 @@ impl Disk for Hintless {
 /// A leader that restarts at once leads on in its term, and the library then says that it has applied enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_restarts_reads_nothing_of_the_past() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let snapshots = bench.path("hintless");
     let disk = Arc::new(Hintless(MemoryDisk::new()));
     bench.store(1, Storage::Parts(disk, snapshots));
@@ -337,7 +337,7 @@ async fn a_leader_that_restarts_reads_nothing_of_the_past() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_item_of_a_newer_build_stops_the_node() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let one = bench.start(1).await;
     bench.found(&one).await;
     let mut fatal = one.consensus.fatal();
@@ -354,7 +354,7 @@ async fn an_item_of_a_newer_build_stops_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_of_consensus_stops_the_node() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let one = bench.start(1).await;
     bench.found(&one).await;
     let mut fatal = one.consensus.fatal();
@@ -369,7 +369,7 @@ async fn a_panic_of_consensus_stops_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_that_nobody_can_answer_ends_at_its_deadline() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     bench.net.cut_off(1, [2, 3]);
     bench.net.cut_off(2, [3]);
@@ -398,7 +398,7 @@ async fn a_call_that_nobody_can_answer_ends_at_its_deadline() {
 /// How fast that is, `ultrakv-raft-commits` measures.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_batches_of_many_callers_are_all_agreed_on() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     for number in 1..=3 {
         let folder = bench.path(&format!("sled-{number}"));
         bench.store(number, Storage::Folder(folder));

@@ -247,8 +247,8 @@ impl ParcelStream for Pipe {
     }
 }
 
-/// Nodes, their disks and their network.
-pub(crate) struct Bench {
+/// A test cluster: nodes, their disks and their network.
+pub(crate) struct TestCluster {
     pub(crate) net: Arc<Net>,
     pub(crate) clock: Clock,
     pub(crate) snapshots: SnapshotRules,
@@ -258,7 +258,7 @@ pub(crate) struct Bench {
     lives: u128,
 }
 
-impl Bench {
+impl TestCluster {
     pub(crate) fn new() -> Self {
         Self {
             net: Arc::default(),

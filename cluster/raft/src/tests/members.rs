@@ -11,7 +11,7 @@ use ultrakv_cluster_protocol::metadata::{
 use ultrakv_cluster_transport::peer::{Parcel, Refused};
 use ultrakv_wire::frame::Kind;
 
-use super::fixture::{Bench, LONG, id, leader_of, pipe, until};
+use super::fixture::{LONG, TestCluster, id, leader_of, pipe, until};
 use crate::SnapshotRules;
 use crate::rpc::{PieceHead, SnapshotHead, pack};
 use crate::snapshot::SnapshotFile;
@@ -19,7 +19,7 @@ use crate::types::{LogId, RaftId, SnapshotMeta, Vote};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_lags_gets_a_snapshot_over_one_stream() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     bench.snapshots = SnapshotRules {
         log_bytes_min: 16 << 10,
         keep_logs: 16,
@@ -75,7 +75,7 @@ async fn a_member_that_lags_gets_a_snapshot_over_one_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     let [one, two, three] = <[Arc<_>; 3]>::try_from(nodes).ok().unwrap();
     let lost = three.consensus.id();
@@ -129,7 +129,7 @@ async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_another_cluster_wrote_is_not_let_in() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     let [one, two, three] = <[Arc<_>; 3]>::try_from(nodes).ok().unwrap();
     bench.stop(one).await;
@@ -146,7 +146,7 @@ async fn a_store_that_another_cluster_wrote_is_not_let_in() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_voter_is_replaced_by_a_learner_and_who_left_is_forgotten() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     bench.voters.dead_after = Duration::from_secs(2);
     let mut nodes = bench.cluster(4).await;
     let learner = nodes[0].consensus.status().learners;
@@ -187,7 +187,7 @@ async fn a_dead_voter_is_replaced_by_a_learner_and_who_left_is_forgotten() {
 /// A stream that is cut, out of order, too long or damaged is refused, leaves no file, and stops nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_a_snapshot_is_never_installed() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let one = bench.start(1).await;
     let leader = RaftId {
         node: id(2),

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::fixture::{Bench, id, leader_of, until};
+use super::fixture::{TestCluster, id, leader_of, until};
 use crate::ControlError;
 
 /// The old leader is heard by node 2 and hears nobody; node 3 reaches node 2 only. Without a watchdog node 2 keeps to the
 /// old leader for ever (openraft issue 2080).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_hears_nobody_makes_place() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     bench.write(&nodes[0], "before").await.unwrap();
     bench.net.cut(2, 1);
@@ -42,7 +42,7 @@ async fn a_leader_that_hears_nobody_makes_place() {
 /// Five voters; the leader and two others see only the bridge between the sides. The connected majority elects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bridge_does_not_keep_a_majority_from_electing() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(5).await;
     // 1 and 2 on one side, 4 and 5 on the other, 3 sees all.
     for left in [1, 2] {
@@ -78,7 +78,7 @@ async fn a_bridge_does_not_keep_a_majority_from_electing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_minority_changes_nothing_and_serves_nothing() {
-    let mut bench = Bench::new();
+    let mut bench = TestCluster::new();
     let nodes = bench.cluster(3).await;
     bench.net.cut_off(1, [2, 3]);
     let within = bench.clock.deadline(Duration::from_millis(500));

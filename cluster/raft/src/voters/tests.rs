@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-const fn seen(id: RaftId) -> Seen {
-    Seen {
+const fn seen(id: RaftId) -> MemberView {
+    MemberView {
         id,
         is_dead: false,
         is_caught_up: true,
@@ -16,8 +16,8 @@ fn ids(numbers: impl IntoIterator<Item = u64>) -> BTreeSet<RaftId> {
     numbers.into_iter().map(RaftId::from).collect()
 }
 
-fn scene(members: u64, voters: u64) -> Scene {
-    Scene {
+fn scene(members: u64, voters: u64) -> LeaderView {
+    LeaderView {
         me: 1.into(),
         configs: vec![ids(1..=voters)],
         known: ids(1..=members).into_iter().map(seen).collect(),
@@ -112,7 +112,7 @@ proptest! {
         let me = RaftId::from(*me.get(&voters));
         let mut wanted = ids(wanted);
         wanted.insert(me);
-        let mut scene = Scene {
+        let mut scene = LeaderView {
             me,
             configs: vec![ids(voters.iter().copied())],
             known: Vec::new(),
@@ -124,7 +124,7 @@ proptest! {
             if found.is_some() || scene.configs[0].contains(&id) {
                 let (is_dead, is_caught_up) = found.copied().unwrap_or((false, true));
                 let is_dead = is_dead && id != me;
-                scene.known.push(Seen { id, is_dead, is_caught_up: is_caught_up || id == me });
+                scene.known.push(MemberView { id, is_dead, is_caught_up: is_caught_up || id == me });
             }
         }
         for _ in 0..64 {
@@ -140,7 +140,7 @@ proptest! {
                 }
                 Step::Learn(id) => {
                     prop_assert!(scene.wanted.contains(&id));
-                    scene.known.push(Seen { id, is_dead: false, is_caught_up: true });
+                    scene.known.push(MemberView { id, is_dead: false, is_caught_up: true });
                 }
                 Step::Forget(id) => {
                     prop_assert!(!scene.wanted.contains(&id) && !scene.configs[0].contains(&id));

@@ -1,7 +1,7 @@
 //! Requests that no honest node sends, and more of them than one node may.
 
 use super::*;
-use crate::block::message::{NAMES_MAX, Packed, ReadAsk, WriteAsk, pack_places};
+use crate::block::message::{BlockReadRequest, BlockWriteRequest, NAMES_MAX, Packed, pack_places};
 
 fn service(rig: &Rig, at: usize) -> BlockService {
     rig.net.services.lock()[&node(at)].clone()
@@ -14,7 +14,7 @@ async fn noise_is_refused_and_breaks_nothing() {
     rig.put_chain(A, &blocks).await;
     rig.until_listed(&blocks, 1).await;
     let service = service(&rig, B);
-    let ask = ReadAsk {
+    let ask = BlockReadRequest {
         domain: DomainTag([1; 16]),
         places: pack_places(&blocks),
         codecs: vec![0],
@@ -55,7 +55,7 @@ async fn more_names_than_a_frame_may_have_and_payloads_that_do_not_fit_are_refus
     let rig = Rig::start(options()).await;
     let blocks = chain_at(&rig, B, 0, 1);
     let service = service(&rig, B);
-    let ask = ReadAsk {
+    let ask = BlockReadRequest {
         domain: DomainTag([1; 16]),
         places: pack_places(vec![&blocks[0]; NAMES_MAX + 1]),
         codecs: vec![0],
@@ -65,7 +65,7 @@ async fn more_names_than_a_frame_may_have_and_payloads_that_do_not_fit_are_refus
     let parcel = Parcel::new(Kind::BlockRead, &ask, Bytes::new()).unwrap();
     let refused = service.serve(node(A), parcel).await.unwrap_err();
     assert_eq!(refused.code, "blocks_unreadable");
-    let ask = WriteAsk {
+    let ask = BlockWriteRequest {
         domain: DomainTag([1; 16]),
         encoding: Packed(vec![9]),
         blocks: Packed(vec![]),
@@ -87,7 +87,7 @@ async fn one_peers_many_requests_do_not_take_anothers_turn() {
     let blocks = chain_at(&rig, B, 0, 1);
     rig.put_chain(A, &blocks).await;
     let service = service(&rig, B);
-    let ask = ReadAsk {
+    let ask = BlockReadRequest {
         domain: DomainTag([1; 16]),
         places: pack_places(&blocks),
         codecs: vec![0],

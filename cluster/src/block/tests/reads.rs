@@ -3,13 +3,13 @@
 use futures::future::join_all;
 
 use super::*;
-use crate::block::fetch::{Fetcher, FetcherParts, Want};
-use crate::block::peer_limits::PeerGates;
+use crate::block::fetch::{Fetcher, FetcherParts, WantedBlock};
+use crate::block::peer_limits::PeerLimits;
 
 /// What fetches for a node, with so many turns at each peer and places for a few questions that are overdue.
-fn fetcher(member: &Member, turns: usize) -> (Arc<Fetcher>, Arc<PeerGates>) {
+fn fetcher(member: &Member, turns: usize) -> (Arc<Fetcher>, Arc<PeerLimits>) {
     let parts = &member.parts;
-    let gates = Arc::new(PeerGates::new(turns, 6));
+    let gates = Arc::new(PeerLimits::new(turns, 6));
     let fetcher = Fetcher::new(FetcherParts {
         me: parts.me,
         callers: Arc::clone(&parts.callers),
@@ -23,8 +23,8 @@ fn fetcher(member: &Member, turns: usize) -> (Arc<Fetcher>, Arc<PeerGates>) {
 }
 
 /// What is wanted of whoever is listed with these.
-fn wants(rig: &Rig, blocks: &[BlockAddress]) -> Vec<Want> {
-    let want = |address: &BlockAddress| Want {
+fn wants(rig: &Rig, blocks: &[BlockAddress]) -> Vec<WantedBlock> {
+    let want = |address: &BlockAddress| WantedBlock {
         address: *address,
         holders: rig.members[B].directory.holders(Place::of(address)),
         brought: None,

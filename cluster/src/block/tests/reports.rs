@@ -7,7 +7,7 @@ use ultrakv_cache::{BlockKey, Codec};
 use ultrakv_cluster_protocol::directory::{Form, Life};
 
 use super::*;
-use crate::block::feed::{Batch, PageAsk};
+use crate::block::feed::{Batch, PageRequest};
 
 const SHARDS: usize = 2;
 const KEYS: usize = 24;
@@ -91,7 +91,7 @@ struct Player {
     now: Now,
     turn: usize,
     doubted: Option<Vec<u8>>,
-    unheard: Vec<(PageAsk, BootId, Option<u32>)>,
+    unheard: Vec<(PageRequest, BootId, Option<u32>)>,
 }
 
 impl Player {
@@ -209,7 +209,7 @@ impl Player {
     }
 
     /// A shard's turn: it tells a page, and where to go on.
-    fn tell(&self, ask: PageAsk) -> Option<u32> {
+    fn tell(&self, ask: PageRequest) -> Option<u32> {
         let count = usize::try_from(ask.blocks_max).unwrap().min(5);
         let from = usize::try_from(ask.from).unwrap();
         let end = KEYS.min(from + count);

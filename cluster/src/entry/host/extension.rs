@@ -26,13 +26,13 @@ use ultrakv_wire::{Incarnation, NodeId};
 use super::Shared;
 use super::note::{self, Note};
 use super::pace::Pace;
-use super::replies::Desk;
+use super::replies::PendingReplies;
 use super::round_robin::{first_step, some_after};
 use super::slot_states::{Roll, SlotWord};
 use super::store::BoxStore;
 use super::sweep::Sweep;
-use super::telemetry::{Meters, PROPOSALS, label};
-use super::tenure::Held;
+use super::telemetry::{PROPOSALS, ReplicaMetrics, label};
+use super::tenure::SlotTenure;
 use crate::entry::ticks;
 
 /// Slots whose news are heard in one turn. A replica that becomes owner tells all others, which takes some microseconds, and the
@@ -66,8 +66,8 @@ const TIDY_MS: u64 = 250;
 const REJOIN_MS: u64 = 200;
 const REJOIN_DOUBLINGS_MAX: u32 = 7;
 
-/// What a guest is told.
-pub(super) enum Told {
+/// A message to the shard extension.
+pub(super) enum ExtensionMsg {
     /// A question about an entry, of this node or another.
     Ask {
         slot: u16,
@@ -87,13 +87,13 @@ pub(super) enum Told {
 
 /// When a slot may be copied again.
 #[derive(Debug, Default)]
-struct Patience {
+struct CopyBackoff {
     failures: u32,
     again_at: Now,
 }
 
-/// The replicas of one life of a shard.
-pub(super) struct Guest {
+/// The replicas in one incarnation of a shard.
+pub(super) struct ShardExtension {
     shared: Arc<Shared>,
     shard: usize,
     me: Incarnation,
@@ -103,7 +103,7 @@ pub(super) struct Guest {
     /// What peers have said and no turn has come to yet, in order.
     said: VecDeque<(IntoIter<Note>, GuestPermit)>,
     replicas: BTreeMap<u16, Replica>,
-    desk: Desk,
+    desk: PendingReplies,
     /// Replicas that need ticks, and where the last turn stopped.
     restless: BTreeSet<u16>,
     ticked: Option<u16>,
@@ -123,7 +123,7 @@ pub(super) struct Guest {
     /// When it was the joining ones' turn to speak, and whether it still is.
     joiners_at: Now,
     is_joiners_turn: bool,
-    patience: BTreeMap<u16, Patience>,
+    patience: BTreeMap<u16, CopyBackoff>,
     claimed_at: BTreeMap<u16, Now>,
     pace: Pace,
     /// What prepared entries of all slots will be charged.
@@ -135,10 +135,10 @@ pub(super) struct Guest {
     swept: BTreeMap<DomainTag, u64>,
     effects: Vec<Effect>,
     tidied_at: Now,
-    meters: Meters,
+    meters: ReplicaMetrics,
 }
 
-impl Guest {
+impl ShardExtension {
     pub(super) fn new(shared: Arc<Shared>, shard: usize, life: BootId) -> Self {
         let roll = shared.words.roll();
         Self {
@@ -153,7 +153,7 @@ impl Guest {
             news: BTreeSet::new(),
             said: VecDeque::new(),
             replicas: BTreeMap::new(),
-            desk: Desk::default(),
+            desk: PendingReplies::default(),
             restless: BTreeSet::new(),
             ticked: None,
             moving: BTreeSet::new(),
@@ -176,7 +176,7 @@ impl Guest {
             sweeps: Vec::new(),
             effects: Vec::new(),
             tidied_at: Now::default(),
-            meters: Meters::new(shard),
+            meters: ReplicaMetrics::new(shard),
             shared,
         }
     }
@@ -383,7 +383,7 @@ impl Guest {
             Event::Ownership(ownership) => ownership.epoch,
             _ => Epoch::default(),
         };
-        let mut tenure = Held {
+        let mut tenure = SlotTenure {
             tenure: &*self.shared.links.tenure,
             words: &self.shared.words,
             slot,
@@ -615,19 +615,19 @@ impl Guest {
     }
 }
 
-impl ShardGuest for Guest {
+impl ShardGuest for ShardExtension {
     fn handle(&mut self, messages: Vec<GuestMessage>, world: &mut GuestWorld<'_>) {
         self.hear(world);
         // A window's questions about one slot are one event.
         let mut windows: BTreeMap<u16, Vec<Request>> = BTreeMap::new();
         let mut clients = 0;
         for GuestMessage { body, permit } in messages {
-            let Ok(told) = body.downcast::<Told>() else {
+            let Ok(told) = body.downcast::<ExtensionMsg>() else {
                 tracing::warn!("a shard's guest was told what it does not know");
                 continue;
             };
             match *told {
-                Told::Ask {
+                ExtensionMsg::Ask {
                     slot,
                     request,
                     deadline,
@@ -640,8 +640,8 @@ impl ShardGuest for Guest {
                         windows.entry(slot).or_default().push(request);
                     }
                 }
-                Told::Notes(notes) => self.said.push_back((notes.into_iter(), permit)),
-                Told::Retire { tag, reply } => self.retire(tag, reply),
+                ExtensionMsg::Notes(notes) => self.said.push_back((notes.into_iter(), permit)),
+                ExtensionMsg::Retire { tag, reply } => self.retire(tag, reply),
             }
         }
         self.pace.asked(clients, world.now);

@@ -16,14 +16,14 @@ struct Waiting {
     permit: GuestPermit,
 }
 
-/// Everybody who waits. As many as there are permits.
+/// The callers that wait for a reply. The number of permits bounds it.
 #[derive(Debug, Default)]
-pub(super) struct Desk {
+pub(super) struct PendingReplies {
     waiting: BTreeMap<u64, Waiting>,
     last: u64,
 }
 
-impl Desk {
+impl PendingReplies {
     /// Gives the number under which somebody waits.
     pub(super) fn wait(&mut self, reply: oneshot::Sender<Answer>, permit: GuestPermit) -> u64 {
         self.last += 1;

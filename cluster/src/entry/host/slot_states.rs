@@ -37,31 +37,31 @@ pub struct Roll {
     pub retired: BTreeSet<DomainTag>,
 }
 
-/// What one shard has not heard.
+/// The slot changes that one shard has not applied yet.
 #[derive(Debug, Default)]
-struct News {
+struct SlotUpdates {
     slots: Mutex<BTreeSet<u16>>,
     is_due: AtomicBool,
 }
 
-/// The latest words.
+/// The latest known state of every slot.
 #[derive(Debug)]
-pub(in crate::entry) struct Words {
+pub(in crate::entry) struct SlotStates {
     slots: Vec<ArcSwapOption<SlotWord>>,
     /// Held while a word is compared with its predecessor and replaced.
     writing: Mutex<()>,
     roll: ArcSwap<Roll>,
-    news: Vec<News>,
+    news: Vec<SlotUpdates>,
     changes: watch::Sender<()>,
 }
 
-impl Words {
+impl SlotStates {
     pub(super) fn new(shards: usize) -> Self {
         Self {
             slots: (0..SLOT_COUNT).map(|_| ArcSwapOption::empty()).collect(),
             writing: Mutex::default(),
             roll: ArcSwap::default(),
-            news: (0..shards).map(|_| News::default()).collect(),
+            news: (0..shards).map(|_| SlotUpdates::default()).collect(),
             changes: watch::Sender::new(()),
         }
     }
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_word_gives_way_to_a_newer_one_only_and_a_shard_hears_of_each_once() {
-        let words = Words::new(2);
+        let words = SlotStates::new(2);
         assert!(words.learn(word(2, &[1]), 1));
         assert!(!words.learn(word(2, &[1]), 1), "the same");
         assert!(!words.learn(word(1, &[2]), 1), "an older one");
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn what_was_retired_here_stays_retired() {
-        let words = Words::new(1);
+        let words = SlotStates::new(1);
         let tag = |byte| DomainTag([byte; 16]);
         words.retire(tag(1));
         let roll = Roll {

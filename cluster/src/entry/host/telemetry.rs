@@ -28,13 +28,13 @@ pub(super) const fn label(why: Why) -> &'static str {
     }
 }
 
-/// One shard's gauges.
-pub(super) struct Meters {
+/// One shard's replica gauges.
+pub(super) struct ReplicaMetrics {
     replicas: Gauge,
     joining: Gauge,
 }
 
-impl Meters {
+impl ReplicaMetrics {
     pub(super) fn new(shard: usize) -> Self {
         let shard = shard.to_string();
         Self {

@@ -5,21 +5,21 @@ use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::Tenure;
 
 use super::Tenured;
-use super::slot_states::Words;
+use super::slot_states::SlotStates;
 
-/// The node's tenure, as a replica asks for it in the middle of a shard's turn.
+/// The node's tenure, as one slot's replica checks it during a shard step.
 ///
-/// A node that was down may have lost the slot. It gets another tenure as soon as it knows that, which may be before a turn is over that
-/// began earlier: the replica has not heard of it yet, and what it holds is no longer the slot's.
-pub(super) struct Held<'a> {
+/// A node that was down may have lost the slot. It gets a new tenure as soon as it learns that, possibly during a step that began
+/// earlier. The replica has then not seen the change yet, and its entries are stale.
+pub(super) struct SlotTenure<'a> {
     pub(super) tenure: &'a dyn Tenured,
-    pub(super) words: &'a Words,
+    pub(super) words: &'a SlotStates,
     pub(super) slot: u16,
     /// The newest epoch of the slot that the replica has heard of.
     pub(super) heard: Epoch,
 }
 
-impl Tenure for Held<'_> {
+impl Tenure for SlotTenure<'_> {
     fn is_held(&mut self) -> bool {
         // In this order: what a tenure rests on is known here before it is granted.
         self.tenure.is_held() && !self.words.is_newer(self.slot, self.heard)

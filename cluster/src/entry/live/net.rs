@@ -30,22 +30,22 @@ pub(super) struct Faults {
 }
 
 #[derive(Clone)]
-struct Place {
+struct TestNode {
     host: EntryHost,
     router: EntryRouter,
 }
 
 pub(super) struct Net {
     clock: Clock,
-    places: Mutex<BTreeMap<NodeId, Place>>,
+    places: Mutex<BTreeMap<NodeId, TestNode>>,
     faults: Mutex<Faults>,
     chance: AtomicU64,
     /// Questions that reached somebody.
     pub(super) asked: AtomicU64,
 }
 
-/// What becomes of one message.
-enum Fate {
+/// Whether and when a message arrives.
+enum Delivery {
     Arrives(u64),
     Lost,
 }
@@ -62,7 +62,7 @@ impl Net {
     }
 
     pub(super) fn join(&self, id: NodeId, host: EntryHost, router: EntryRouter) {
-        self.places.lock().insert(id, Place { host, router });
+        self.places.lock().insert(id, TestNode { host, router });
     }
 
     pub(super) fn change(&self, change: impl FnOnce(&mut Faults)) {
@@ -84,22 +84,22 @@ impl Net {
         xxh3_64(&turn.to_le_bytes()) % below
     }
 
-    fn fate(&self, from: NodeId, to: NodeId) -> Fate {
+    fn fate(&self, from: NodeId, to: NodeId) -> Delivery {
         let faults = self.faults.lock().clone();
         if faults.cut.contains(&(from, to)) || self.draw(100) < faults.lost {
-            return Fate::Lost;
+            return Delivery::Lost;
         }
-        Fate::Arrives(self.draw(faults.delay_ms_max + 1))
+        Delivery::Arrives(self.draw(faults.delay_ms_max + 1))
     }
 }
 
-/// One node's way to the others.
-pub(super) struct Line {
+/// One node's connection to the test network.
+pub(super) struct TestCaller {
     net: Arc<Net>,
     me: NodeId,
 }
 
-impl Line {
+impl TestCaller {
     pub(super) const fn new(net: Arc<Net>, me: NodeId) -> Self {
         Self { net, me }
     }
@@ -111,7 +111,7 @@ async fn pass(ms: u64) {
     }
 }
 
-impl Caller for Line {
+impl Caller for TestCaller {
     fn call(
         &self,
         peer: NodeId,
@@ -128,7 +128,7 @@ impl Caller for Line {
                 peer,
                 reason: "told to".to_owned(),
             };
-            let Fate::Arrives(ms) = net.fate(me, peer) else {
+            let Delivery::Arrives(ms) = net.fate(me, peer) else {
                 // A lane notices, before it sends or after.
                 return Err(if net.draw(2) == 0 {
                     unreachable()
@@ -157,7 +157,7 @@ impl Caller for Line {
                 faults.answers_lost = faults.answers_lost.saturating_sub(1);
             });
             match net.fate(peer, me) {
-                Fate::Arrives(ms) if !is_lost => pass(ms).await,
+                Delivery::Arrives(ms) if !is_lost => pass(ms).await,
                 _ => return Err(lost()),
             }
             answer.map_err(|refused| PeerError::Refused { peer, refused })
@@ -169,7 +169,7 @@ impl Caller for Line {
         let repeated = self.net.faults.lock().repeated;
         let copies = 1 + u64::from(self.net.draw(100) < repeated);
         for _ in 0..copies {
-            let Fate::Arrives(ms) = self.net.fate(self.me, peer) else {
+            let Delivery::Arrives(ms) = self.net.fate(self.me, peer) else {
                 continue;
             };
             let (net, me, parcel) = (Arc::clone(&self.net), self.me, parcel.clone());

@@ -221,10 +221,10 @@ impl Register {
     }
 }
 
-/// A node's way to the register.
-pub(super) struct Voice(pub(super) Arc<Register>);
+/// One node's proposer to the register.
+pub(super) struct RegisterProposer(pub(super) Arc<Register>);
 
-impl Proposer for Voice {
+impl Proposer for RegisterProposer {
     fn propose_slot(&self, slot: u16, proposal: Proposal, haste: Haste) -> bool {
         let register = Arc::clone(&self.0);
         let waits = u64::from(haste < Haste::Now);

@@ -16,14 +16,14 @@ use crate::entry::host::packed;
 const WAIT_MS_MAX: u64 = 60_000;
 
 #[derive(Serialize, Deserialize)]
-struct AskHead {
+struct RequestHead {
     slot: u16,
     /// How long the asker waits, from when it sent the question.
     wait_ms: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-struct AnswerHead {
+struct ResponseHead {
     slot: u16,
 }
 
@@ -32,12 +32,16 @@ fn malformed(kind: Kind, reason: String) -> WireError {
 }
 
 pub(super) fn ask(slot: u16, wait_ms: u64, request: &Request) -> Result<Parcel, WireError> {
-    Parcel::new(Kind::Entry, &AskHead { slot, wait_ms }, packed(request)?)
+    Parcel::new(
+        Kind::Entry,
+        &RequestHead { slot, wait_ms },
+        packed(request)?,
+    )
 }
 
 /// Slot, milliseconds to wait, and the question.
 pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, Request), WireError> {
-    let AskHead { slot, wait_ms } = parcel.header()?;
+    let RequestHead { slot, wait_ms } = parcel.header()?;
     let request: Request = rmp_serde::from_slice(&parcel.payload)
         .map_err(|error| malformed(Kind::Entry, error.to_string()))?;
     // Replicas of different nodes must never disagree about where a key lies.
@@ -51,11 +55,11 @@ pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, Request), WireError
 }
 
 pub(super) fn answer(slot: u16, answer: &Answer) -> Result<Parcel, WireError> {
-    Parcel::new(Kind::Answer, &AnswerHead { slot }, packed(answer)?)
+    Parcel::new(Kind::Answer, &ResponseHead { slot }, packed(answer)?)
 }
 
 pub(super) fn read_answer(slot: u16, parcel: &Parcel) -> Result<Answer, WireError> {
-    let head: AnswerHead = parcel.header()?;
+    let head: ResponseHead = parcel.header()?;
     if head.slot != slot {
         return Err(malformed(Kind::Answer, format!("about slot {}", head.slot)));
     }

@@ -23,13 +23,13 @@ use super::{BulkLimits, BulkPeer, Shared, io};
 use crate::backoff::Backoff;
 use crate::hello::Hello;
 use crate::peer::{Parcel, PeerError, Refused};
-use crate::permits::{Place, Room};
+use crate::permits::{Capacity, CapacityPermit};
 use crate::telemetry::count;
 
 /// The connections to one peer.
 pub(super) struct Pool {
     node: NodeId,
-    room: Arc<Room>,
+    room: Arc<Capacity>,
     places: Arc<Semaphore>,
     connections: Arc<AtomicUsize>,
     slot: Mutex<Slot>,
@@ -42,7 +42,7 @@ struct Slot {
 
 /// A connection that nobody uses now.
 struct Kept {
-    line: Line,
+    line: PooledConnection,
     since: Now,
 }
 
@@ -53,14 +53,14 @@ impl Kept {
     }
 }
 
-/// A connection that is counted while it is there.
-struct Line {
+/// A connection that is counted for as long as it exists.
+struct PooledConnection {
     channel: Channel,
     connections: Arc<AtomicUsize>,
     meter: Gauge,
 }
 
-impl Drop for Line {
+impl Drop for PooledConnection {
     fn drop(&mut self) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
         self.meter.decrement(1.0);
@@ -71,7 +71,7 @@ impl Pool {
     pub(super) fn new(node: NodeId, limits: &BulkLimits) -> Self {
         Self {
             node,
-            room: Room::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
+            room: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
             places: Arc::new(Semaphore::new(limits.connections_per_peer_max)),
             connections: Arc::default(),
             slot: Mutex::new(Slot {
@@ -94,7 +94,7 @@ impl Pool {
 
     /// A kept connection that still stands. Those that were kept too long go, so that the other side's patience never
     /// ends while a request is on its way.
-    fn kept(&self, shared: &Shared) -> Option<Line> {
+    fn kept(&self, shared: &Shared) -> Option<PooledConnection> {
         let now = shared.clock.now();
         loop {
             let kept = self.slot.lock().idle.pop()?;
@@ -109,7 +109,7 @@ impl Pool {
         self.slot.lock().idle.retain(|kept| kept.is_good(now, idle));
     }
 
-    fn keep(&self, shared: &Shared, line: Line) {
+    fn keep(&self, shared: &Shared, line: PooledConnection) {
         if shared.is_stopping() {
             return;
         }
@@ -121,7 +121,7 @@ impl Pool {
         self: &Arc<Self>,
         shared: &Arc<Shared>,
         deadline: Deadline,
-    ) -> Result<Line, PeerError> {
+    ) -> Result<PooledConnection, PeerError> {
         let unreachable = |reason: String| PeerError::Unreachable {
             peer: self.node,
             reason,
@@ -148,7 +148,7 @@ impl Pool {
                 self.slot.lock().backoff.settled();
                 self.connections.fetch_add(1, Ordering::Relaxed);
                 shared.meters.connections_out.increment(1.0);
-                Ok(Line {
+                Ok(PooledConnection {
                     channel,
                     connections: Arc::clone(&self.connections),
                     meter: shared.meters.connections_out.clone(),
@@ -260,9 +260,9 @@ struct Exchange {
     shared: Arc<Shared>,
     pool: Arc<Pool>,
     request: u64,
-    line: Line,
+    line: PooledConnection,
     /// Given back when the connection is, not when the caller leaves.
-    _bounds: (Place, OwnedSemaphorePermit),
+    _bounds: (CapacityPermit, OwnedSemaphorePermit),
 }
 
 impl Exchange {

@@ -14,7 +14,7 @@ use ultrakv_wire::frame::{Kind, WireError};
 
 use super::channel::{Channel, Fault, encode, open};
 use super::{BulkLimits, Shared, io};
-use crate::handshakes::{Gate, Pass};
+use crate::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::hello::{Hello, refusal, refused, refused_frame};
 use crate::peer::{Parcel, Refused};
 use crate::respond::{respond, stopping};
@@ -26,7 +26,7 @@ const REFUSED_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 /// What peers hold of this node.
 pub(super) struct Inbound {
     connections: Arc<Semaphore>,
-    handshakes: Arc<Gate>,
+    handshakes: Arc<HandshakeLimit>,
     per_peer_max: usize,
     held: Mutex<BTreeMap<NodeId, usize>>,
     /// How many requests are being answered.
@@ -38,7 +38,7 @@ impl Inbound {
     pub(super) fn new(limits: &BulkLimits) -> Self {
         Self {
             connections: Arc::new(Semaphore::new(limits.connections_max)),
-            handshakes: Gate::new(limits.handshakes_max),
+            handshakes: HandshakeLimit::new(limits.handshakes_max),
             per_peer_max: limits.inbound_per_peer_max,
             held: Mutex::default(),
             answering: watch::Sender::new(0),
@@ -129,10 +129,15 @@ pub(super) async fn accept(
 }
 
 /// Finishes TLS and hello in their time, then serves the connection until it ends.
-async fn admit(shared: Arc<Shared>, socket: TcpStream, pass: Pass, stop: watch::Receiver<bool>) {
+async fn admit(
+    shared: Arc<Shared>,
+    socket: TcpStream,
+    pass: HandshakePermit,
+    stop: watch::Receiver<bool>,
+) {
     let within = shared.limits.handshake_within;
     let met = timeout(within, meet(&shared, socket)).await;
-    let Met {
+    let GreetedPeer {
         mut channel,
         node,
         request,
@@ -193,15 +198,18 @@ async fn dismiss(shared: &Shared, mut channel: Channel, request: u64, words: &Re
     }
 }
 
-/// A peer that said hello and waits for an answer.
-struct Met {
+/// A peer that has sent its hello and waits for the response.
+struct GreetedPeer {
     channel: Channel,
     node: NodeId,
     request: u64,
 }
 
 /// Who dialled, and that it speaks this build's frames.
-async fn meet(shared: &Arc<Shared>, socket: TcpStream) -> Result<Met, (&'static str, String)> {
+async fn meet(
+    shared: &Arc<Shared>,
+    socket: TcpStream,
+) -> Result<GreetedPeer, (&'static str, String)> {
     let met = io::accept(&shared.security, socket, &shared.limits).await;
     let (io, shown) = met.map_err(|reason| ("lane_handshake", reason))?;
     let mut channel = Channel::new(io);
@@ -236,7 +244,7 @@ async fn meet(shared: &Arc<Shared>, socket: TcpStream) -> Result<Met, (&'static 
         say_and_end(shared, channel, &error).await;
         return Err(("lane_hello", error.to_string()));
     }
-    Ok(Met {
+    Ok(GreetedPeer {
         channel,
         node,
         request: envelope.request,

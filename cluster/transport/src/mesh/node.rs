@@ -18,7 +18,7 @@ use ultrakv_wire::NodeId;
 
 use super::report::{REPORT_BYTES_MAX, ReportActor};
 use super::stream::{SessionIo, carry, labelled, parcel};
-use super::{Life, Shared};
+use super::{MeshInstance, Shared};
 
 /// How often missing sessions are looked for.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -59,7 +59,7 @@ pub(super) struct MeshState {
     server: ActorRef<NodeServerMessage>,
     /// Streams that this node opened or is opening.
     opened: BTreeMap<NodeId, Opened>,
-    _over: Over,
+    _over: SessionsGuard,
 }
 
 struct Opened {
@@ -152,7 +152,7 @@ impl Actor for MeshActor {
         Ok(MeshState {
             server,
             opened: BTreeMap::new(),
-            _over: Over {
+            _over: SessionsGuard {
                 shared: Arc::clone(&self.shared),
                 actor: myself.get_id(),
             },
@@ -164,7 +164,7 @@ impl Actor for MeshActor {
         myself: ActorRef<Self::Msg>,
         _state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        self.shared.life.store(Some(Arc::new(Life {
+        self.shared.life.store(Some(Arc::new(MeshInstance {
             actor: myself.clone(),
         })));
         // The timer ends with the actor.
@@ -230,13 +230,13 @@ impl Actor for MeshActor {
     }
 }
 
-/// However a life ends, its sessions end with it.
-struct Over {
+/// Ends the sessions when the mesh actor stops, for whatever reason.
+struct SessionsGuard {
     shared: Arc<Shared>,
     actor: ActorId,
 }
 
-impl Drop for Over {
+impl Drop for SessionsGuard {
     fn drop(&mut self) {
         let life = self.shared.life.load_full();
         if life.is_some_and(|life| life.actor.get_id() == self.actor) {

@@ -23,7 +23,7 @@ use crate::address_book::{Direction, LaneChange, LaneEvent, PeerState};
 use crate::backoff::Backoff;
 use crate::hello::Hello;
 use crate::peer::PeerError;
-use crate::permits::Room;
+use crate::permits::Capacity;
 use crate::tls::Identity;
 
 /// The name that TLS wants and nobody believes; certificates name nodes.
@@ -36,8 +36,8 @@ const HEARD_EVERY: Duration = Duration::from_millis(500);
 /// One peer, whether there is a connection or not.
 pub(super) struct Peer {
     pub(super) node: NodeId,
-    pub(super) calls: Arc<Room>,
-    pub(super) posts: Arc<Room>,
+    pub(super) calls: Arc<Capacity>,
+    pub(super) posts: Arc<Capacity>,
     pub(super) inbound: AtomicUsize,
     heard: AtomicU64,
     slot: Mutex<Slot>,
@@ -74,8 +74,8 @@ impl Peer {
     pub(super) fn new(node: NodeId, limits: &QuicLimits) -> Self {
         Self {
             node,
-            calls: Room::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
-            posts: Room::new(limits.posts_per_peer_max, limits.post_bytes_per_peer_max),
+            calls: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
+            posts: Capacity::new(limits.posts_per_peer_max, limits.post_bytes_per_peer_max),
             inbound: AtomicUsize::new(0),
             heard: AtomicU64::new(0),
             slot: Mutex::new(Slot {

@@ -13,7 +13,7 @@ use ultrakv_wire::frame::WireError;
 use super::stream::{encode, open_frame};
 use super::{Shared, code};
 use crate::peer::Parcel;
-use crate::permits::Place;
+use crate::permits::CapacityPermit;
 use crate::telemetry::count;
 
 /// Frames that go into one write.
@@ -25,7 +25,7 @@ const BATCH_BYTES_MAX: usize = 64 * 1024;
 pub(super) struct Post {
     frame: Bytes,
     /// Given back when the frame is written or dropped.
-    _place: Place,
+    _place: CapacityPermit,
 }
 
 /// Puts a parcel into its peer's queue, if there is room and a connection or a dial under way.

@@ -15,26 +15,26 @@ use ultrakv_wire::NodeId;
 use super::link::{Peer, listen, who};
 use super::{QuicLimits, Shared, answer, code, post};
 use crate::address_book::{Direction, LaneChange, LaneEvent};
-use crate::handshakes::{Gate, Pass};
+use crate::handshakes::{HandshakeLimit, HandshakePermit};
 
 /// What peers hold of this node.
 pub(super) struct Inbound {
     connections: Arc<Semaphore>,
-    handshakes: Arc<Gate>,
+    handshakes: Arc<HandshakeLimit>,
     per_peer_max: usize,
     held: Mutex<BTreeMap<NodeId, Vec<Connection>>>,
-    under_way: Arc<UnderWay>,
+    under_way: Arc<InFlight>,
 }
 
-/// How many requests are being answered.
+/// Counts the requests that are being handled.
 #[derive(Default)]
-struct UnderWay {
+struct InFlight {
     count: AtomicUsize,
     zero: Notify,
 }
 
 /// One request that is being answered.
-pub(super) struct Answering(Arc<UnderWay>);
+pub(super) struct Answering(Arc<InFlight>);
 
 impl Drop for Answering {
     fn drop(&mut self) {
@@ -48,7 +48,7 @@ impl Inbound {
     pub(super) fn new(limits: &QuicLimits) -> Self {
         Self {
             connections: Arc::new(Semaphore::new(limits.connections_max)),
-            handshakes: Gate::new(limits.handshakes_max),
+            handshakes: HandshakeLimit::new(limits.handshakes_max),
             per_peer_max: limits.connections_per_peer_max,
             held: Mutex::default(),
             under_way: Arc::default(),
@@ -130,7 +130,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
 }
 
 /// Finishes a handshake in its time, then serves the connection until it ends.
-async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: Pass) {
+async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePermit) {
     let from = incoming.remote_address();
     let refuse = |label: &'static str, reason: &str| {
         shared.meters.handshake_failed(label);

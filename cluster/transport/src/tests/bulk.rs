@@ -16,7 +16,9 @@ use ultrakv_actors::{BootId, Deadline, Entropy};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Cover, Decoder, Encoded, Envelope, Kind, Limits};
 
-use super::fixture::{Book, Ca, Obedient, Say, WAIT, forged, frame, id, parcel};
+use super::fixture::{
+    Ca, Instruction, ScriptedResponder, TestAddresses, WAIT, forged, frame, id, parcel,
+};
 use super::untrusted::believing;
 use crate::hello::Hello;
 use crate::peer::{Caller as _, Parcel, PeerError, Refused};
@@ -25,15 +27,15 @@ use crate::{BulkLane, BulkLimits, BulkPlan, BulkSecurity};
 struct Node {
     id: NodeId,
     lane: BulkLane,
-    book: Arc<Book>,
-    responder: Arc<Obedient>,
+    book: Arc<TestAddresses>,
+    responder: Arc<ScriptedResponder>,
     clock: Clock,
 }
 
 impl Node {
     fn start(security: BulkSecurity, node: u128, limits: BulkLimits, bind: &str) -> Self {
-        let (responder, _) = Obedient::new();
-        let (book, clock) = (Arc::new(Book::default()), Clock::machine());
+        let (responder, _) = ScriptedResponder::new();
+        let (book, clock) = (Arc::new(TestAddresses::default()), Clock::machine());
         let plan = BulkPlan {
             security,
             boot: BootId::draw(&Entropy::machine()).unwrap(),
@@ -43,8 +45,8 @@ impl Node {
         };
         let lane = BulkLane::start(
             plan,
-            Arc::<Obedient>::clone(&responder),
-            Arc::<Book>::clone(&book),
+            Arc::<ScriptedResponder>::clone(&responder),
+            Arc::<TestAddresses>::clone(&book),
         );
         Self {
             id: id(node),
@@ -67,7 +69,7 @@ impl Node {
     async fn say(
         &self,
         peer: NodeId,
-        say: Say,
+        say: Instruction,
         payload: impl Into<Bytes>,
     ) -> Result<Parcel, PeerError> {
         self.lane
@@ -76,7 +78,10 @@ impl Node {
     }
 
     async fn is_served_by(&self, other: &Self) {
-        let answer = self.say(other.id, Say::Echo, "still there?").await.unwrap();
+        let answer = self
+            .say(other.id, Instruction::Echo, "still there?")
+            .await
+            .unwrap();
         assert_eq!(answer.payload, "still there?");
         assert_eq!(answer.header::<NodeId>().unwrap(), self.id);
     }
@@ -121,17 +126,22 @@ async fn payloads_of_every_size_go_there_and_back_with_and_without_tls() {
         one.knows(&two);
         for size in [0, 1, 16_000, 16_384, 2 << 20, 80 << 20] {
             let payload = Bytes::from(vec![u8::try_from(size % 251).unwrap(); size]);
-            let answer = one.say(two.id, Say::Echo, payload.clone()).await.unwrap();
+            let answer = one
+                .say(two.id, Instruction::Echo, payload.clone())
+                .await
+                .unwrap();
             assert_eq!(answer.payload.len(), size);
             assert!(answer.payload == payload, "{size} bytes came back changed");
         }
-        let large = one.say(two.id, Say::Echo, vec![0; (256 << 20) + 1]).await;
+        let large = one
+            .say(two.id, Instruction::Echo, vec![0; (256 << 20) + 1])
+            .await;
         assert_eq!(large.unwrap_err().code(), "peer_protocol");
         assert_eq!(one.lane.peers()[0].connections, 1, "one was enough");
-        assert!(!one.lane.post(two.id, parcel(Say::Echo, "")));
+        assert!(!one.lane.post(two.id, parcel(Instruction::Echo, "")));
         let stream = one
             .lane
-            .open(two.id, parcel(Say::Echo, ""), one.soon())
+            .open(two.id, parcel(Instruction::Echo, ""), one.soon())
             .await;
         assert!(stream.err().unwrap().is_unsent());
     }
@@ -149,7 +159,10 @@ async fn requests_share_a_bounded_pool() {
         let one = &one;
         async move {
             let payload = Bytes::from(number.to_le_bytes().repeat(10_000));
-            let answer = one.say(id(2), Say::Echo, payload.clone()).await.unwrap();
+            let answer = one
+                .say(id(2), Instruction::Echo, payload.clone())
+                .await
+                .unwrap();
             assert_eq!(answer.payload, payload);
         }
     });
@@ -158,7 +171,7 @@ async fn requests_share_a_bounded_pool() {
     assert!((1..=3).contains(&state.connections), "{state:?}");
     assert_eq!(state.calls, 0);
 
-    let many = (0..41).map(|_| one.say(two.id, Say::Echo, ""));
+    let many = (0..41).map(|_| one.say(two.id, Instruction::Echo, ""));
     let refused = join_all(many).await;
     let refused: Vec<_> = refused.into_iter().filter_map(Result::err).collect();
     assert_eq!(refused, [PeerError::Busy { peer: two.id }]);
@@ -172,11 +185,14 @@ async fn refusals_panics_and_lateness_end_one_request_each() {
     };
     let (_ca, one, two) = pair(limits);
     for (say, expected) in [
-        (Say::Refuse, "told_so"),
-        (Say::Panic, "lane_panic"),
-        (Say::PanicLater, "lane_panic"),
-        (Say::Wait, "lane_late"),
-        (Say::Bytes((256 << 20) + 1), "wire_payload_too_large"),
+        (Instruction::Refuse, "told_so"),
+        (Instruction::Panic, "lane_panic"),
+        (Instruction::PanicLater, "lane_panic"),
+        (Instruction::Wait, "lane_late"),
+        (
+            Instruction::Bytes((256 << 20) + 1),
+            "wire_payload_too_large",
+        ),
     ] {
         let error = one.say(two.id, say, "").await.unwrap_err();
         assert_eq!(code(error), expected);
@@ -202,9 +218,11 @@ async fn an_answer_that_nobody_waits_for_frees_its_connection_when_it_comes_or_t
     one.is_served_by(&two).await;
     for comes in [true, false] {
         let deadline = one.clock.deadline(Duration::from_secs(1));
-        let late = one
-            .lane
-            .call(two.id, parcel(Say::Wait, vec![1; 1 << 20]), deadline);
+        let late = one.lane.call(
+            two.id,
+            parcel(Instruction::Wait, vec![1; 1 << 20]),
+            deadline,
+        );
         assert_eq!(late.await.unwrap_err().code(), "peer_deadline");
         two.responder.waiting.notified().await;
         assert_eq!(one.lane.peers()[0].calls, 1, "it still takes its place");
@@ -225,11 +243,11 @@ async fn a_peer_that_starts_again_is_asked_without_an_error() {
     let address = two.lane.local_addr().to_string();
     two.lane.close(two.soon()).await;
     drop(two);
-    let down = one.say(id(2), Say::Echo, "").await.unwrap_err();
+    let down = one.say(id(2), Instruction::Echo, "").await.unwrap_err();
     assert!(!matches!(down, PeerError::Deadline { .. }), "{down}");
     let two = Node::start(tls(&ca, 2), 2, BulkLimits::default(), &address);
     let again = async {
-        while one.say(id(2), Say::Echo, "").await.is_err() {
+        while one.say(id(2), Instruction::Echo, "").await.is_err() {
             tokio::task::yield_now().await;
         }
     };
@@ -241,12 +259,12 @@ async fn a_peer_that_starts_again_is_asked_without_an_error() {
 async fn a_lane_that_closes_answers_what_is_under_way() {
     let (_ca, one, two) = pair(BulkLimits::default());
     one.is_served_by(&two).await;
-    let asked = one.say(two.id, Say::Wait, "last");
+    let asked = one.say(two.id, Instruction::Wait, "last");
     let closes = async {
         two.responder.waiting.notified().await;
         let closed = two.lane.close(two.soon());
         let told = async {
-            let own = two.say(one.id, Say::Echo, "").await.unwrap_err();
+            let own = two.say(one.id, Instruction::Echo, "").await.unwrap_err();
             assert!(own.is_unsent(), "{own}");
             two.responder.go.notify_one();
         };
@@ -254,14 +272,14 @@ async fn a_lane_that_closes_answers_what_is_under_way() {
     };
     let (answer, _) = tokio::join!(asked, closes);
     assert_eq!(answer.unwrap().payload, "last");
-    assert!(one.say(two.id, Say::Echo, "").await.is_err());
+    assert!(one.say(two.id, Instruction::Echo, "").await.is_err());
 }
 
 #[tokio::test]
 async fn only_the_node_that_was_meant_is_asked() {
     let (_ca, one, two) = pair(BulkLimits::default());
     one.book.0.lock().insert(id(3), vec![two.lane.local_addr()]);
-    let error = one.say(id(3), Say::Echo, "").await.unwrap_err();
+    let error = one.say(id(3), Instruction::Echo, "").await.unwrap_err();
     assert!(
         error.is_unsent() && error.to_string().contains("is there instead"),
         "{error}"
@@ -270,8 +288,8 @@ async fn only_the_node_that_was_meant_is_asked() {
     bare.knows(&two);
     one.knows(&bare);
     for error in [
-        bare.say(two.id, Say::Echo, "").await.unwrap_err(),
-        one.say(bare.id, Say::Echo, "").await.unwrap_err(),
+        bare.say(two.id, Instruction::Echo, "").await.unwrap_err(),
+        one.say(bare.id, Instruction::Echo, "").await.unwrap_err(),
     ] {
         assert!(
             error.is_unsent(),
@@ -437,7 +455,10 @@ async fn noise_and_half_handshakes_take_no_room_from_others() {
     // Both places are taken now.
     let third = Node::start(tls(&ca, 4), 4, BulkLimits::default(), ANY_PORT);
     third.book.0.lock().insert(served.id, vec![address]);
-    let error = third.say(served.id, Say::Echo, "").await.unwrap_err();
+    let error = third
+        .say(served.id, Instruction::Echo, "")
+        .await
+        .unwrap_err();
     assert!(
         error.to_string().contains("no room for another connection"),
         "{error}"

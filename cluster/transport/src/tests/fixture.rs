@@ -84,19 +84,19 @@ pub(super) fn id(node: u128) -> NodeId {
     NodeId::from_u128(node)
 }
 
-/// Who is where, as the test says.
+/// An address book that the test fills.
 #[derive(Default)]
-pub(super) struct Book(pub(super) Mutex<BTreeMap<NodeId, Vec<SocketAddr>>>);
+pub(super) struct TestAddresses(pub(super) Mutex<BTreeMap<NodeId, Vec<SocketAddr>>>);
 
-impl AddressBook for Book {
+impl AddressBook for TestAddresses {
     fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
         self.0.lock().get(&node).cloned().unwrap_or_default()
     }
 }
 
-/// What a request asks of the responder.
+/// What a test request tells the responder to do.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
-pub(super) enum Say {
+pub(super) enum Instruction {
     /// The payload comes back.
     Echo,
     /// The answer comes when the test says so; `dropped` is told when nobody waits any more.
@@ -111,23 +111,23 @@ pub(super) enum Say {
     Bytes(usize),
 }
 
-/// Does as it is told.
-pub(super) struct Obedient {
+/// A responder that follows the [`Instruction`] in each request.
+pub(super) struct ScriptedResponder {
     pub(super) go: Arc<Notify>,
     pub(super) waiting: Arc<Notify>,
     pub(super) dropped: Arc<Notify>,
     taken: mpsc::UnboundedSender<(NodeId, Parcel)>,
 }
 
-struct Tells(Arc<Notify>);
+struct NotifyOnDrop(Arc<Notify>);
 
-impl Drop for Tells {
+impl Drop for NotifyOnDrop {
     fn drop(&mut self) {
         self.0.notify_one();
     }
 }
 
-impl Obedient {
+impl ScriptedResponder {
     pub(super) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<(NodeId, Parcel)>) {
         let (taken, posts) = mpsc::unbounded_channel();
         let new = Self {
@@ -140,30 +140,30 @@ impl Obedient {
     }
 }
 
-impl Responder for Obedient {
+impl Responder for ScriptedResponder {
     fn answer(&self, peer: NodeId, ask: Parcel) -> BoxFuture<'_, Result<Parcel, Refused>> {
-        let say: Say = ask.header().unwrap();
-        assert!(!matches!(say, Say::Panic), "as it was told");
+        let say: Instruction = ask.header().unwrap();
+        assert!(!matches!(say, Instruction::Panic), "as it was told");
         async move {
             let answer = |payload| Ok(Parcel::new(Kind::Answer, &peer, payload).unwrap());
             match say {
-                Say::Echo => answer(ask.payload),
-                Say::Wait => {
-                    let _tells = Tells(Arc::clone(&self.dropped));
+                Instruction::Echo => answer(ask.payload),
+                Instruction::Wait => {
+                    let _tells = NotifyOnDrop(Arc::clone(&self.dropped));
                     self.waiting.notify_one();
                     self.go.notified().await;
                     answer(ask.payload)
                 }
-                Say::Panic | Say::PanicLater => {
+                Instruction::Panic | Instruction::PanicLater => {
                     tokio::task::yield_now().await;
                     panic!("as it was told")
                 }
-                Say::Refuse => Err(Refused {
+                Instruction::Refuse => Err(Refused {
                     code: "told_so".to_owned(),
                     message: "it was told to refuse".to_owned(),
                     hint: "say something else".to_owned(),
                 }),
-                Say::Bytes(bytes) => answer(Bytes::from(vec![7; bytes])),
+                Instruction::Bytes(bytes) => answer(Bytes::from(vec![7; bytes])),
             }
         }
         .boxed()
@@ -196,8 +196,8 @@ impl Responder for Obedient {
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) lane: QuicLane,
-    pub(super) book: Arc<Book>,
-    pub(super) responder: Arc<Obedient>,
+    pub(super) book: Arc<TestAddresses>,
+    pub(super) responder: Arc<ScriptedResponder>,
     pub(super) posts: mpsc::UnboundedReceiver<(NodeId, Parcel)>,
     pub(super) clock: Clock,
 }
@@ -208,8 +208,8 @@ impl Node {
     }
 
     pub(super) fn start_at(ca: &Ca, node: u128, limits: QuicLimits, bind: SocketAddr) -> Self {
-        let (responder, posts) = Obedient::new();
-        let (book, clock) = (Arc::new(Book::default()), Clock::machine());
+        let (responder, posts) = ScriptedResponder::new();
+        let (book, clock) = (Arc::new(TestAddresses::default()), Clock::machine());
         let boot = ultrakv_actors::Entropy::machine();
         let plan = QuicPlan {
             identity: ca.identity(node),
@@ -220,8 +220,8 @@ impl Node {
         };
         let lane = QuicLane::start(
             plan,
-            Arc::<Obedient>::clone(&responder),
-            Arc::<Book>::clone(&book),
+            Arc::<ScriptedResponder>::clone(&responder),
+            Arc::<TestAddresses>::clone(&book),
         );
         Self {
             id: id(node),
@@ -248,7 +248,7 @@ impl Node {
     pub(super) async fn say(
         &self,
         peer: NodeId,
-        say: Say,
+        say: Instruction,
         payload: impl Into<Bytes>,
     ) -> Result<Parcel, PeerError> {
         let ask = parcel(say, payload);
@@ -257,13 +257,16 @@ impl Node {
 
     /// A peer that does nothing wrong is served.
     pub(super) async fn is_served_by(&self, other: &Self) {
-        let answer = self.say(other.id, Say::Echo, "still there?").await.unwrap();
+        let answer = self
+            .say(other.id, Instruction::Echo, "still there?")
+            .await
+            .unwrap();
         assert_eq!(answer.payload, "still there?");
         assert_eq!(answer.header::<NodeId>().unwrap(), self.id);
     }
 }
 
-pub(super) fn parcel(say: Say, payload: impl Into<Bytes>) -> Parcel {
+pub(super) fn parcel(say: Instruction, payload: impl Into<Bytes>) -> Parcel {
     Parcel::new(Kind::Entry, &say, payload.into()).unwrap()
 }
 
@@ -288,7 +291,7 @@ pub(super) fn frame(cover: Cover, node: u128, kind: Kind, payload: &[u8]) -> Vec
         cover,
         ..Limits::BULK
     };
-    Encoded::new(envelope, &Say::Echo, payload, limits)
+    Encoded::new(envelope, &Instruction::Echo, payload, limits)
         .unwrap()
         .to_vec()
 }

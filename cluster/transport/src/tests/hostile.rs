@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use ultrakv_actors::BootId;
 use ultrakv_wire::frame::{Cover, Decoder, Encoded, Envelope, Kind, Limits};
 
-use super::fixture::{Ca, Node, Say, WAIT, forged, frame, id, parcel};
+use super::fixture::{Ca, Instruction, Node, WAIT, forged, frame, id, parcel};
 use super::untrusted::believing;
 use crate::QuicLimits;
 use crate::hello::Hello;
@@ -124,7 +124,10 @@ async fn a_node_does_not_speak_with_strangers_that_it_dials() {
     let one = Node::start(&ca, 1, limits);
     let stranger = Node::start(&Ca::new("blue"), 2, limits);
     one.knows(&stranger);
-    let error = one.say(stranger.id, Say::Echo, "").await.unwrap_err();
+    let error = one
+        .say(stranger.id, Instruction::Echo, "")
+        .await
+        .unwrap_err();
     assert!(error.is_unsent(), "{error}");
     assert!(error.to_string().contains("certificate"), "{error}");
 }
@@ -280,7 +283,7 @@ async fn an_answer_that_is_none_is_an_error_of_the_call() {
         connection.closed().await.to_string()
     });
     for code in expected {
-        let error = one.say(id(9), Say::Echo, "").await.unwrap_err();
+        let error = one.say(id(9), Instruction::Echo, "").await.unwrap_err();
         assert_eq!(error.code(), code, "{error}");
     }
     let ended = timeout(WAIT, lying).await.unwrap().unwrap();
@@ -417,7 +420,7 @@ async fn long_requests_share_a_bounded_room() {
     send.write_all(&long[..60_000]).await.unwrap();
     // Short requests are served meanwhile, a long one only when the silent one has been given up.
     scene.goes_on().await;
-    let ask = || parcel(Say::Echo, vec![1; 900_000]);
+    let ask = || parcel(Instruction::Echo, vec![1; 900_000]);
     let late = scene.good.lane.call(
         scene.served.id,
         ask(),

@@ -17,7 +17,7 @@ use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{BootId, Entropy};
 use ultrakv_wire::NodeId;
 
-use super::fixture::{Book, Ca, WAIT, id, now};
+use super::fixture::{Ca, TestAddresses, WAIT, id, now};
 use crate::mesh::{Mesh, MeshPlan, Presence, ReportError};
 use crate::peer::{Parcel, ParcelStream, Refused, Responder};
 use crate::tls::{Credentials, Identity};
@@ -56,13 +56,13 @@ impl Responder for ToMesh {
 struct Member {
     lane: QuicLane,
     mesh: Mesh,
-    book: Arc<Book>,
+    book: Arc<TestAddresses>,
     clock: Clock,
 }
 
 fn member(folder: &Path) -> Member {
     let credentials = Credentials::load(folder, now()).unwrap();
-    let (book, clock) = (Arc::new(Book::default()), Clock::machine());
+    let (book, clock) = (Arc::new(TestAddresses::default()), Clock::machine());
     let responder = Arc::new(ToMesh::default());
     let plan = QuicPlan {
         identity: Identity::new(&credentials).unwrap(),
@@ -74,7 +74,7 @@ fn member(folder: &Path) -> Member {
     let lane = QuicLane::start(
         plan,
         Arc::<ToMesh>::clone(&responder),
-        Arc::<Book>::clone(&book),
+        Arc::<TestAddresses>::clone(&book),
     )
     .unwrap();
     let text = format!("{} of process {}", credentials.node, std::process::id());

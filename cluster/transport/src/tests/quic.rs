@@ -7,7 +7,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 use ultrakv_wire::frame::Kind;
 
-use super::fixture::{Ca, Node, Say, WAIT, id, pair, parcel};
+use super::fixture::{Ca, Instruction, Node, WAIT, id, pair, parcel};
 use crate::peer::{Caller as _, PeerError};
 use crate::{Direction, LaneChange, QuicLimits};
 
@@ -20,7 +20,7 @@ async fn requests_posts_and_streams_go_both_ways() {
     for (from, to) in [(lanes.0, &mut two), (lanes.1, &mut one)] {
         let sender = from.node();
         for number in 0..1000_u32 {
-            let note = parcel(Say::Echo, number.to_le_bytes().to_vec());
+            let note = parcel(Instruction::Echo, number.to_le_bytes().to_vec());
             assert!(from.post(to.id, note), "there is room for {number}");
         }
         for number in 0..1000_u32 {
@@ -28,11 +28,11 @@ async fn requests_posts_and_streams_go_both_ways() {
             assert_eq!(peer, sender);
             assert_eq!(note.payload, number.to_le_bytes().to_vec(), "in order");
         }
-        let first = parcel(Say::Echo, "first");
+        let first = parcel(Instruction::Echo, "first");
         let mut stream = from.open(to.id, first, to.soon()).await.unwrap();
         assert_eq!(stream.receive().await.unwrap().unwrap().payload, "first");
         for size in [0, 1, 20_000, 3_000_000] {
-            let sent = parcel(Say::Echo, vec![3; size]);
+            let sent = parcel(Instruction::Echo, vec![3; size]);
             stream.send(sent.clone()).await.unwrap();
             let back = stream.receive().await.unwrap().unwrap();
             assert_eq!((back.kind, back.header), (sent.kind, sent.header));
@@ -49,7 +49,10 @@ async fn many_first_callers_share_one_dial_and_answers_find_their_callers() {
         let one = &one;
         async move {
             let payload = Bytes::from(number.to_le_bytes().repeat(1 + number * 25));
-            let answer = one.say(id(2), Say::Echo, payload.clone()).await.unwrap();
+            let answer = one
+                .say(id(2), Instruction::Echo, payload.clone())
+                .await
+                .unwrap();
             assert_eq!(answer.payload, payload);
         }
     });
@@ -68,7 +71,7 @@ async fn a_seed_is_asked_by_its_address_alone() {
     let limits = QuicLimits::default();
     let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
     for _ in 0..3 {
-        let ask = parcel(Say::Echo, "who?");
+        let ask = parcel(Instruction::Echo, "who?");
         let asked = one.lane.call_address(two.address(), ask, one.soon()).await;
         let (node, answer) = asked.unwrap();
         assert_eq!((node, &answer.payload[..]), (two.id, &b"who?"[..]));
@@ -76,12 +79,12 @@ async fn a_seed_is_asked_by_its_address_alone() {
     assert_eq!(two.lane.peers()[0].inbound, 1, "the connection was kept");
     one.is_served_by(&two).await;
 
-    let own = parcel(Say::Echo, "");
+    let own = parcel(Instruction::Echo, "");
     let own = one.lane.call_address(one.address(), own, one.soon()).await;
     assert!(own.unwrap_err().to_string().contains("this node itself"));
     let nobody = one
         .lane
-        .call(id(9), parcel(Say::Echo, ""), one.soon())
+        .call(id(9), parcel(Instruction::Echo, ""), one.soon())
         .await;
     assert!(nobody.unwrap_err().to_string().contains("no address"));
 
@@ -96,7 +99,7 @@ async fn another_node_at_the_address_is_not_spoken_with() {
     let limits = QuicLimits::default();
     let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
     one.book.0.lock().insert(id(3), vec![two.address()]);
-    let error = one.say(id(3), Say::Echo, "").await.unwrap_err();
+    let error = one.say(id(3), Instruction::Echo, "").await.unwrap_err();
     assert!(error.is_unsent(), "{error}");
     assert!(
         error
@@ -127,21 +130,21 @@ async fn refusals_panics_and_lateness_end_one_request_each() {
         other => other.code().to_owned(),
     };
     for (say, expected) in [
-        (Say::Refuse, "told_so"),
-        (Say::Panic, "lane_panic"),
-        (Say::PanicLater, "lane_panic"),
-        (Say::Wait, "lane_late"),
-        (Say::Bytes(5_000_000), "wire_payload_too_large"),
+        (Instruction::Refuse, "told_so"),
+        (Instruction::Panic, "lane_panic"),
+        (Instruction::PanicLater, "lane_panic"),
+        (Instruction::Wait, "lane_late"),
+        (Instruction::Bytes(5_000_000), "wire_payload_too_large"),
     ] {
         let error = one.say(two.id, say, "").await.unwrap_err();
         assert_eq!(code(error), expected);
         one.is_served_by(&two).await;
     }
-    let large = one.say(two.id, Say::Echo, vec![0; 5_000_000]).await;
+    let large = one.say(two.id, Instruction::Echo, vec![0; 5_000_000]).await;
     assert_eq!(large.unwrap_err().code(), "peer_protocol");
     // A receiver of posts that panics loses that one.
-    assert!(one.lane.post(two.id, parcel(Say::Echo, "panic")));
-    assert!(one.lane.post(two.id, parcel(Say::Echo, "after")));
+    assert!(one.lane.post(two.id, parcel(Instruction::Echo, "panic")));
+    assert!(one.lane.post(two.id, parcel(Instruction::Echo, "after")));
     let (_, note) = timeout(WAIT, two.posts.recv()).await.unwrap().unwrap();
     assert_eq!(note.payload, "after");
     assert_eq!(two.lane.peers()[0].inbound, 1, "one connection bore it all");
@@ -152,14 +155,19 @@ async fn a_caller_who_leaves_ends_the_answer_and_a_deadline_is_kept() {
     let (one, two) = pair(QuicLimits::default());
     one.is_served_by(&two).await;
     let deadline = one.clock.deadline(Duration::from_secs(1));
-    let late = one.lane.call(two.id, parcel(Say::Wait, ""), deadline).await;
+    let late = one
+        .lane
+        .call(two.id, parcel(Instruction::Wait, ""), deadline)
+        .await;
     assert_eq!(late.unwrap_err().code(), "peer_deadline");
     timeout(WAIT, two.responder.dropped.notified())
         .await
         .unwrap();
 
     two.responder.waiting.notified().await;
-    let mut asked = one.lane.call(two.id, parcel(Say::Wait, ""), one.soon());
+    let mut asked = one
+        .lane
+        .call(two.id, parcel(Instruction::Wait, ""), one.soon());
     tokio::select! {
         _ = &mut asked => panic!("nobody told it to answer"),
         () = two.responder.waiting.notified() => {}
@@ -178,12 +186,12 @@ async fn more_calls_than_may_be_are_refused_before_they_are_sent() {
         ..QuicLimits::default()
     };
     let (one, two) = pair(limits);
-    let waits = [0, 1].map(|_| one.say(two.id, Say::Wait, ""));
+    let waits = [0, 1].map(|_| one.say(two.id, Instruction::Wait, ""));
     let asks = async {
         for _ in 0..2 {
             two.responder.waiting.notified().await;
         }
-        let third = one.say(two.id, Say::Echo, "").await.unwrap_err();
+        let third = one.say(two.id, Instruction::Echo, "").await.unwrap_err();
         assert_eq!(third, PeerError::Busy { peer: two.id });
         assert!(third.is_unsent());
         two.responder.go.notify_one();
@@ -204,18 +212,18 @@ async fn posts_are_dropped_without_room_or_connection_and_wait_for_a_dial() {
     let (one, mut two) = pair(limits);
     // Nothing runs between these, so the dial cannot be over.
     let queued = (0..20)
-        .filter(|_| one.lane.post(two.id, parcel(Say::Echo, "x")))
+        .filter(|_| one.lane.post(two.id, parcel(Instruction::Echo, "x")))
         .count();
     assert_eq!(queued, 8, "what waits for the dial is bounded");
     for _ in 0..8 {
         timeout(WAIT, two.posts.recv()).await.unwrap().unwrap();
     }
     let nobody = id(9);
-    while one.lane.post(nobody, parcel(Say::Echo, "x")) {
+    while one.lane.post(nobody, parcel(Instruction::Echo, "x")) {
         tokio::task::yield_now().await;
     }
     assert!(
-        !one.lane.post(one.id, parcel(Say::Echo, "x")),
+        !one.lane.post(one.id, parcel(Instruction::Echo, "x")),
         "not to itself"
     );
 }
@@ -236,7 +244,7 @@ async fn a_peer_that_starts_again_is_found_and_its_former_life_given_up() {
         panic!("it went up?");
     };
     assert!(reason.contains("the node stops"), "{reason}");
-    let error = one.say(two.id, Say::Echo, "").await.unwrap_err();
+    let error = one.say(two.id, Instruction::Echo, "").await.unwrap_err();
     assert!(error.is_unsent(), "{error}");
     assert!(one.lane.peers()[0].failures > 0);
     drop(two);
@@ -250,7 +258,7 @@ async fn a_peer_that_starts_again_is_found_and_its_former_life_given_up() {
 
     let two = Node::start_at(&ca, 2, limits, address);
     let again = async {
-        while one.say(two.id, Say::Echo, "").await.is_err() {
+        while one.say(two.id, Instruction::Echo, "").await.is_err() {
             tokio::time::sleep(limits.backoff_min).await;
         }
     };
@@ -286,7 +294,7 @@ async fn a_new_life_that_dials_ends_the_connection_to_the_former_one() {
     };
     timeout(WAIT, down).await.unwrap();
     let again = async {
-        while one.say(new.id, Say::Echo, "").await.is_err() {
+        while one.say(new.id, Instruction::Echo, "").await.is_err() {
             tokio::time::sleep(limits.backoff_min).await;
         }
     };
@@ -297,14 +305,14 @@ async fn a_new_life_that_dials_ends_the_connection_to_the_former_one() {
 #[tokio::test]
 async fn a_lane_that_closes_answers_what_is_under_way_and_refuses_the_rest() {
     let (one, two) = pair(QuicLimits::default());
-    let asked = one.say(two.id, Say::Wait, "last");
+    let asked = one.say(two.id, Instruction::Wait, "last");
     let closes = async {
         two.responder.waiting.notified().await;
         let closed = two.lane.close(two.soon());
         let meanwhile = async {
-            let late = one.say(two.id, Say::Echo, "").await.unwrap_err();
+            let late = one.say(two.id, Instruction::Echo, "").await.unwrap_err();
             assert!(late.to_string().contains("lane_stopping"), "{late}");
-            let own = two.say(one.id, Say::Echo, "").await.unwrap_err();
+            let own = two.say(one.id, Instruction::Echo, "").await.unwrap_err();
             assert!(own.is_unsent(), "{own}");
             two.responder.go.notify_one();
         };
@@ -336,7 +344,7 @@ async fn streams_of_a_connection_are_bounded() {
     };
     let (one, two) = pair(limits);
     let open = || async {
-        let first = parcel(Say::Echo, "first");
+        let first = parcel(Instruction::Echo, "first");
         let mut stream = one.lane.open(two.id, first, one.soon()).await.unwrap();
         (stream.receive().await, stream)
     };

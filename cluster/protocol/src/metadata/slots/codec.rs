@@ -14,7 +14,7 @@ use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::super::packed::Packed as _;
-use super::sums::Sums;
+use super::sums::SlotTotals;
 use super::{CHUNK_SLOTS, COPIES_MAX, SlotRecord, Slots};
 use crate::replica::Ownership;
 use crate::{Epoch, directory};
@@ -91,7 +91,7 @@ impl SlotsRebuild {
     pub(in super::super) fn finish(self) -> Option<Slots> {
         let (plan, revision) = self.head.filter(|_| self.is_whole())?;
         Some(Slots {
-            sums: Sums::of(self.chunks.iter().flat_map(|chunk| chunk.iter())),
+            sums: SlotTotals::of(self.chunks.iter().flat_map(|chunk| chunk.iter())),
             chunks: self.chunks,
             plan,
             revision,

@@ -9,9 +9,9 @@ use ultrakv_wire::NodeId;
 
 use super::{SlotCounts, SlotRecord};
 
-/// The sums over some records.
+/// Totals over a set of slot records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sums {
+pub(super) struct SlotTotals {
     /// What each node has, and is to have; none that has nothing.
     pub(super) nodes: BTreeMap<NodeId, SlotCounts>,
     /// Slots that are not held as the plan says.
@@ -20,7 +20,7 @@ pub(super) struct Sums {
     pub(super) ownerless: u32,
 }
 
-impl Sums {
+impl SlotTotals {
     /// The sums over these records.
     pub(super) fn of<'a>(records: impl IntoIterator<Item = &'a SlotRecord>) -> Self {
         let mut sums = Self::default();

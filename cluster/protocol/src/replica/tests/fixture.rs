@@ -157,9 +157,9 @@ impl Store for MapStore {
     }
 }
 
-pub(super) struct Held(pub(super) bool);
+pub(super) struct FixedTenure(pub(super) bool);
 
-impl Tenure for Held {
+impl Tenure for FixedTenure {
     fn is_held(&mut self) -> bool {
         self.0
     }
@@ -176,7 +176,7 @@ pub(super) struct Node {
     heard: usize,
 }
 
-pub(super) struct Bench {
+pub(super) struct TestCluster {
     pub(super) nodes: Vec<Node>,
     pub(super) raft: Vec<Ownership>,
     pub(super) wire: Vec<(Incarnation, Incarnation, Message)>,
@@ -209,7 +209,7 @@ pub(super) fn put(value: u8, only_if: OnlyIf, ttl_ms: Option<u64>) -> Op {
     }
 }
 
-impl Bench {
+impl TestCluster {
     /// `all` replicas, of which the first `members` found the slot.
     pub(super) fn new(all: usize, members: usize) -> Self {
         Self::of(all, members, |me| Replica::new(me, TIMING))
@@ -267,7 +267,7 @@ impl Bench {
         let mut world = World {
             now: self.now,
             store: &mut node.store,
-            tenure: &mut Held(node.is_held),
+            tenure: &mut FixedTenure(node.is_held),
             wish: &self.wish,
             rooms: &mut node.rooms,
         };

@@ -114,7 +114,7 @@ fn the_tenure_is_asked_after_the_value_was_read() {
 mod bugs {
     use proptest::test_runner::{Config, TestError, TestRng, TestRunner};
 
-    use super::super::fixture::Bench;
+    use super::super::fixture::TestCluster;
     use super::super::random::{run, steps};
     use super::*;
 
@@ -131,7 +131,7 @@ mod bugs {
         let seed = TestRng::deterministic_rng(config.rng_algorithm);
         let mut runner = TestRunner::new_with_rng(config, seed);
         let found = runner.run(&steps(), |steps| {
-            run(&mut Bench::of(4, 3, make), steps);
+            run(&mut TestCluster::of(4, 3, make), steps);
             Ok(())
         });
         matches!(found, Err(TestError::Fail(..)))

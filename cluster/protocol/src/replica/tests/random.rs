@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::fixture::{Bench, key, put};
+use super::fixture::{TestCluster, key, put};
 use crate::replica::*;
 
 /// What happens next: a kind and two numbers that say to whom and what.
@@ -25,7 +25,7 @@ fn op(number: u8) -> Op {
     }
 }
 
-fn step(bench: &mut Bench, (kind, who, what): Step) {
+fn step(bench: &mut TestCluster, (kind, who, what): Step) {
     let who = usize::from(who);
     let at = who % bench.nodes.len();
     match kind {
@@ -89,7 +89,7 @@ pub(super) fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Takes all steps, then a calm in which the owner must answer and all members must agree.
-pub(super) fn run(bench: &mut Bench, steps: Vec<Step>) {
+pub(super) fn run(bench: &mut TestCluster, steps: Vec<Step>) {
     bench.calm(20);
     for next in steps {
         step(bench, next);
@@ -118,6 +118,6 @@ proptest! {
         members in 1_usize..=3,
         steps in steps(),
     ) {
-        run(&mut Bench::new(all, members), steps);
+        run(&mut TestCluster::new(all, members), steps);
     }
 }

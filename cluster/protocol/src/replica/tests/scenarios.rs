@@ -1,21 +1,21 @@
 //! Told stories: one situation each, from beginning to end. It must never leave an order to chance.
 
-use super::fixture::{Bench, TIMING, key, put};
+use super::fixture::{TIMING, TestCluster, key, put};
 use crate::replica::*;
 
-fn founded(all: usize, members: usize) -> Bench {
-    let mut bench = Bench::new(all, members);
+fn founded(all: usize, members: usize) -> TestCluster {
+    let mut bench = TestCluster::new(all, members);
     bench.calm(100);
     bench
 }
 
-fn answer(bench: &mut Bench, at: usize, number: u8, op: Op) -> Answer {
+fn answer(bench: &mut TestCluster, at: usize, number: u8, op: Op) -> Answer {
     let ticket = bench.ask(at, key(number), op);
     bench.calm(50);
     bench.answers[&ticket].clone()
 }
 
-fn value(bench: &mut Bench, at: usize, number: u8) -> Option<u8> {
+fn value(bench: &mut TestCluster, at: usize, number: u8) -> Option<u8> {
     match answer(bench, at, number, Op::Get) {
         Answer::Found(found) => found.map(|found| found.value[0]),
         other => panic!("a read was answered {other:?}"),
@@ -99,7 +99,7 @@ fn a_promoted_member_keeps_what_was_answered_and_the_old_owner_serves_nothing() 
 }
 
 /// Time passes, longer than a silence may last, and nothing that a node says or is told arrives.
-fn pass_without(bench: &mut Bench, silent: ultrakv_wire::Incarnation) {
+fn pass_without(bench: &mut TestCluster, silent: ultrakv_wire::Incarnation) {
     for _ in 0..40 {
         bench
             .wire
@@ -172,7 +172,7 @@ fn a_planned_move_takes_no_more_agreements_than_it_needs() {
     let mut bench = founded(4, 3);
     done(&answer(&mut bench, 0, 1, put(1, OnlyIf::Always, None)));
     let lives = [0, 1, 2, 3].map(|at: usize| bench.nodes[at].me);
-    let members = |bench: &Bench| bench.raft.last().unwrap().in_sync.clone();
+    let members = |bench: &TestCluster| bench.raft.last().unwrap().in_sync.clone();
 
     // The newcomer takes a follower's place.
     bench.plan([0, 1, 3], |_| true);

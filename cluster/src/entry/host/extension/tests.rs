@@ -10,18 +10,18 @@ use ultrakv_cluster_protocol::replica::{Haste, Key, Proposal};
 
 use super::super::{EntryHost, HostLinks, HostPlan, Proposer, Tenured};
 use super::*;
-use crate::network::dispatch::Nobody;
+use crate::network::dispatch::NoPeers;
 
 type Act = Box<dyn FnOnce() + Send>;
 
-/// Raft, which decides nothing here, and a tenure that never ends.
+/// A stand-in for Raft that decides nothing, with a tenure that never expires.
 #[derive(Default)]
-struct Still {
+struct IdleRaft {
     /// What happens right before the tenure is asked for, once.
     meanwhile: Mutex<Option<Act>>,
 }
 
-impl Proposer for Still {
+impl Proposer for IdleRaft {
     fn propose_slot(&self, _: u16, _: Proposal, _: Haste) -> bool {
         false
     }
@@ -29,7 +29,7 @@ impl Proposer for Still {
     fn claim_slot(&self, _: u16, _: Epoch, _: Incarnation) {}
 }
 
-impl Tenured for Still {
+impl Tenured for IdleRaft {
     fn is_held(&self) -> bool {
         let act = self.meanwhile.lock().take();
         if let Some(act) = act {
@@ -63,8 +63,8 @@ fn word(slot: u16, epoch: u64, owner: u128) -> SlotWord {
 /// The guest of life 1.
 struct Rig {
     host: EntryHost,
-    still: Arc<Still>,
-    guest: Guest,
+    still: Arc<IdleRaft>,
+    guest: ShardExtension,
     entries: Shard,
     clock: Clock,
     _node: Node,
@@ -74,18 +74,18 @@ impl Rig {
     async fn start() -> Self {
         let plan = NodePlan::host(Budget::of_bytes(1 << 20), 4096, 1);
         let node = Node::start(plan).await.unwrap();
-        let still = Arc::new(Still::default());
+        let still = Arc::new(IdleRaft::default());
         let links = HostLinks {
             cache: node.cache(),
             clock: node.clock().clone(),
-            callers: Arc::new(Nobody),
-            proposer: Arc::<Still>::clone(&still),
-            tenure: Arc::<Still>::clone(&still),
+            callers: Arc::new(NoPeers),
+            proposer: Arc::<IdleRaft>::clone(&still),
+            tenure: Arc::<IdleRaft>::clone(&still),
             throttle: Arc::default(),
         };
         let host = EntryHost::new(HostPlan::of(life(1).node), links);
         Self {
-            guest: Guest::new(Arc::clone(host.shared()), 0, life(1).boot),
+            guest: ShardExtension::new(Arc::clone(host.shared()), 0, life(1).boot),
             host,
             still,
             entries: Shard::new(ShardConfig::new(Budget::of_bytes(1 << 20))),
@@ -123,7 +123,7 @@ impl Rig {
             },
             op: Op::Get,
         };
-        let told = Told::Ask {
+        let told = ExtensionMsg::Ask {
             slot,
             request,
             deadline: self.clock.deadline(Duration::from_secs(60)),
@@ -172,7 +172,7 @@ async fn a_long_frame_of_notes_takes_many_turns() {
         message: Message::Void { epoch: Epoch(1) },
     };
     let permit = rig.host.shared().ports[0].note(0).unwrap();
-    let told = Told::Notes(vec![note; 2 * NOTES_MAX + 1]);
+    let told = ExtensionMsg::Notes(vec![note; 2 * NOTES_MAX + 1]);
     rig.turn(vec![GuestMessage {
         body: Box::new(told),
         permit,
