@@ -77,7 +77,9 @@ impl ClusterHandle {
             }
             let left = directed.clock.remaining(deadline);
             if left.is_zero() {
-                tracing::warn!("the node is not in its cluster yet; its doors open and say so");
+                tracing::warn!(
+                    "the node has not joined its cluster yet; its listeners open anyway and report that"
+                );
                 return;
             }
             tokio::select! {

@@ -438,11 +438,11 @@ impl ReconcilerShared {
         match self.consensus.propose(commands, deadline).await {
             Ok(outcomes) => {
                 for outcome in outcomes.iter().filter(|outcome| !outcome.is_applied()) {
-                    tracing::debug!(?outcome, "what this node told the cluster had no effect");
+                    tracing::debug!(?outcome, "a metadata update from this node had no effect");
                 }
             }
             Err(error) => {
-                tracing::debug!(%error, "what this node tells the cluster was not agreed on; it tells it again");
+                tracing::debug!(%error, "failed to commit this node's metadata update; retrying");
             }
         }
     }

@@ -121,7 +121,7 @@ impl Rates {
         callers: Callers,
         entropy: &Entropy,
     ) -> Result<Self, EntropyError> {
-        metrics::describe_counter!(LOANS, "Loans of requests that were asked for, by outcome");
+        metrics::describe_counter!(LOANS, "Requests to borrow rate-limit tokens, by outcome");
         let seed = u64::from_le_bytes(entropy.draw()?);
         let inner = Inner {
             clock: consensus.clock().clone(),
@@ -323,7 +323,7 @@ impl Inner {
             Ok(Draw { taken: 0, .. }) => "refused",
             Ok(_) => "lent",
             Err(error) => {
-                tracing::debug!(%lender, %error, "no loan: a client's requests are counted here");
+                tracing::debug!(%lender, %error, "failed to borrow rate-limit tokens; counting the client's requests locally");
                 "unanswered"
             }
         };

@@ -84,10 +84,10 @@ pub enum ClusterStartError {
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
     /// The threads of consensus did not start.
-    #[error("the threads of consensus do not start")]
+    #[error("the consensus threads could not be started")]
     Threads(#[source] std::io::Error),
     /// A part panicked while it started.
-    #[error("a part of the cluster panicked while it started")]
+    #[error("a cluster component panicked during startup")]
     Panicked,
     /// The data folder cannot be written, or another node uses it.
     #[error("the data folder {} cannot be used", .path.display())]
@@ -123,17 +123,17 @@ impl ClusterStartError {
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Entropy(_) => "look whether the system has a source of randomness",
-            Self::Actor(_) => "the log says which actor, and why",
+            Self::Entropy(_) => "check that the system has a source of randomness",
+            Self::Actor(_) => "check the log for the actor that failed and the cause",
             Self::Certs(error) => error.hint(),
             Self::Lane(error) => error.hint(),
             Self::Consensus(error) => error.hint(),
-            Self::Threads(_) => "raise the limit of threads or of memory",
+            Self::Threads(_) => "raise the thread or memory limit",
             Self::Data { .. } => {
-                "name a folder under node.data that this user may write and no other node uses"
+                "set node.data to a folder that this user can write and no other node uses"
             }
             Self::Panicked => "report it with the log",
-            Self::Occupied => "start one cluster on one node",
+            Self::Occupied => "start only one cluster per node",
         }
     }
 }
@@ -631,12 +631,12 @@ async fn steward(rules: StewardRules, node: Node, directed: Arc<ReconcilerShared
         });
         let (mut steward, commands) = match looked.await {
             Ok(looked) => looked,
-            Err(error) => return format!("a look after the cluster ended: {error}"),
+            Err(error) => return format!("the rebalancer's planning task failed: {error}"),
         };
         if !commands.is_empty() {
             let deadline = consensus.clock().deadline(STEWARD_WITHIN);
             if let Err(error) = consensus.propose(commands, deadline).await {
-                tracing::debug!(%error, "what the leader sees to was not agreed on; it is looked at again");
+                tracing::debug!(%error, "failed to commit the rebalancer's commands; planning again");
                 steward.plan_again();
             }
         }

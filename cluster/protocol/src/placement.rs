@@ -76,7 +76,7 @@ pub struct Quota {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// Nobody may be given slots.
-    #[error("no member may be given slots")]
+    #[error("no member is eligible to hold slots")]
     NoNode,
     /// A number of copies that no slot can have.
     #[error("a slot has 1 to {COPIES_MAX} copies, not {copies}")]

@@ -7,22 +7,22 @@ use ultrakv_wire::NodeId;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ControlError {
     /// This node is not the leader; nothing was proposed.
-    #[error("this node does not lead the cluster")]
+    #[error("this node is not the cluster's leader")]
     NotLeader {
         /// Who leads, as far as is known here.
         leader: Option<NodeId>,
     },
     /// Nobody leads, or the leader is not reached; nothing was proposed.
-    #[error("the cluster has no leader that is reached from here")]
+    #[error("no cluster leader is reachable from this node")]
     Unavailable,
     /// As much waits as may; nothing was proposed.
-    #[error("too many changes of the metadata wait")]
+    #[error("too many metadata changes are queued")]
     Busy,
     /// The time was up before anything was proposed.
-    #[error("the change of the metadata was not proposed in time")]
+    #[error("the metadata change was not proposed in time")]
     Deadline,
     /// It may have been carried out, now or later; its answer is lost.
-    #[error("whether the change of the metadata was made is not known")]
+    #[error("the outcome of the metadata change is unknown")]
     Unknown,
     /// A command that fits in no log entry, or more of them than one call may bring.
     #[error("the commands are too large to be proposed")]
@@ -54,15 +54,17 @@ impl ControlError {
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::NotLeader { .. } => "ask the leader",
+            Self::NotLeader { .. } => "send the request to the leader",
             Self::Unavailable => {
-                "see in the status whether a majority of the voters runs and is reached"
+                "check in the cluster status that a majority of the voters is running and reachable"
             }
             Self::Busy | Self::Deadline => "try again after a moment",
-            Self::Unknown => "look at the state before trying again: it may have been done",
+            Self::Unknown => {
+                "check the current state before retrying: the change may have been applied"
+            }
             Self::TooLarge => "propose fewer or smaller commands at once",
             Self::Fatal { .. } => {
-                "read this node's log for the first error of consensus, and restart it"
+                "find the first consensus error in this node's log, then restart the node"
             }
         }
     }

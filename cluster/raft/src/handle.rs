@@ -74,16 +74,16 @@ pub enum ConsensusError {
     #[error(transparent)]
     Log(#[from] LogError),
     /// The snapshot, or the folder of snapshots.
-    #[error("the snapshot of the metadata cannot be used")]
+    #[error("the metadata snapshot cannot be used")]
     Snapshot(#[source] io::Error),
     /// The clockwork is not one that elects anybody.
-    #[error("the times of elections do not fit together: {reason}")]
+    #[error("the election timeouts are inconsistent: {reason}")]
     Timing {
         /// What does not fit.
         reason: String,
     },
     /// What is stored cannot be brought back.
-    #[error("what is stored cannot be applied again: {reason}")]
+    #[error("the stored state cannot be restored: {reason}")]
     Restore {
         /// Why.
         reason: String,
@@ -110,7 +110,9 @@ impl ConsensusError {
             Self::Snapshot(_) => {
                 "wipe the data folder's store and rejoin as a new learner, or run the build that wrote it"
             }
-            Self::Timing { .. } => "heartbeat < shortest election timeout < longest",
+            Self::Timing { .. } => {
+                "choose values with heartbeat < shortest election timeout < longest"
+            }
             Self::Restore { .. } => {
                 "run the build that wrote it, or wipe the store and rejoin as a new learner"
             }
@@ -596,7 +598,7 @@ impl Consensus {
         self.loops.stop().await;
         self.inner.queue.close();
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "consensus did not end by itself");
+            tracing::warn!(%error, "consensus did not shut down cleanly");
         }
     }
 }

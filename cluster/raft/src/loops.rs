@@ -23,7 +23,7 @@ impl Loops {
     {
         self.0.lock().spawn(async move {
             while AssertUnwindSafe(begin()).catch_unwind().await.is_err() {
-                tracing::error!(name, "a loop of the cluster panicked; it begins again");
+                tracing::error!(name, "a cluster background loop panicked; restarting it");
                 metrics::counter!("ultrakv_cluster_loop_panics_total", "loop" => name).increment(1);
                 tokio::time::sleep(REST).await;
             }

@@ -179,7 +179,7 @@ async fn unhurried<T: Send + 'static>(
         let ahead = ahead.filter(|nice| *nice < SNAPSHOT_NICE);
         let go = |nice| {
             if let Err(error) = rustix::process::setpriority_process(None, nice) {
-                tracing::debug!(%error, nice, "a thread keeps its place among others");
+                tracing::debug!(%error, nice, "failed to change a thread's priority");
             }
         };
         if ahead.is_some() {
@@ -195,8 +195,8 @@ async fn unhurried<T: Send + 'static>(
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
         let frozen = self.frozen.lock().take();
-        let frozen =
-            frozen.ok_or_else(|| on_snapshot(&io::Error::other("it was built already")))?;
+        let frozen = frozen
+            .ok_or_else(|| on_snapshot(&io::Error::other("the snapshot was already built")))?;
         let frozen = frozen.map_err(|error| on_snapshot(&error))?;
         let (meta, aside) = (self.meta.clone(), SnapshotFile::at(self.aside.clone()));
         let Some(folder) = self.folder.clone() else {
@@ -247,7 +247,7 @@ fn recover(folder: &Path, purged: Option<LogId>) -> io::Result<()> {
         }
     }
     if covered < purged {
-        let told = "the snapshot is missing behind which the log was cut";
+        let told = "the log was compacted, but the snapshot that covers it is missing";
         return Err(io::Error::new(io::ErrorKind::InvalidData, told));
     }
     Ok(())
@@ -320,7 +320,7 @@ impl<M: Machine> RaftStateMachine<RaftTypes> for Feeder<M> {
         let meta = meta.clone();
         let folder = self.folder.clone().ok_or_else(|| {
             on_snapshot(&io::Error::other(
-                "a member that keeps nothing was sent a snapshot",
+                "a member without persistent storage was sent a snapshot",
             ))
         })?;
         let (applied, publishing) = (Arc::clone(&self.applied), Arc::clone(&self.publishing));

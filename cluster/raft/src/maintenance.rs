@@ -70,10 +70,10 @@ impl Inner {
         if is_silent {
             metrics::counter!("ultrakv_raft_quorum_lost_total").increment(1);
             tracing::warn!(
-                "no majority answers this leader: it is silent, so that another one can be elected"
+                "this leader lost its quorum and stops sending, so that another leader can be elected"
             );
         } else {
-            tracing::info!("this member speaks again");
+            tracing::info!("this member resumes sending Raft messages");
         }
     }
 
@@ -94,7 +94,7 @@ impl Inner {
                 .zip((0..CUT_TURNS).cycle())
                 .find_map(|((node, _), turn)| (node == self.id.node).then_some(turn));
             if logged_bytes >= due_bytes - due_bytes / 4 / CUT_TURNS * turn.unwrap_or(0) {
-                tracing::info!(logged_bytes, "a snapshot of the metadata is made");
+                tracing::info!(logged_bytes, "taking a metadata snapshot");
                 if self.raft.trigger().snapshot().await.is_err() {
                     return;
                 }
@@ -126,7 +126,7 @@ impl Consensus {
                 // There may be more to do.
                 Ok(true) => self.inner.look_at_voters.notify_one(),
                 Ok(false) => {}
-                Err(_) => tracing::warn!("a change of the voters takes long"),
+                Err(_) => tracing::warn!("a change of voters is taking a long time"),
             }
         }
     }
@@ -145,7 +145,7 @@ impl Consensus {
         let Some(step) = voters::next(&scene) else {
             return false;
         };
-        tracing::info!(?step, "the members of consensus change");
+        tracing::info!(?step, "changing the Raft membership");
         let raft = &self.inner.raft;
         let changed = match &step {
             Step::Vote(voters) => raft.change_membership(voters.clone(), true).await,
@@ -158,7 +158,7 @@ impl Consensus {
             }
         };
         if let Err(error) = &changed {
-            tracing::info!(?step, %error, "the change was not made; it is looked at again");
+            tracing::info!(?step, %error, "the Raft membership change failed; it will be re-evaluated");
         }
         changed.is_ok()
     }

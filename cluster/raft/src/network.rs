@@ -89,7 +89,7 @@ impl RaftNetworkFactory<RaftTypes> for Network {
 
 /// This member is silent on purpose.
 #[derive(Debug, thiserror::Error)]
-#[error("this leader lost its quorum and is silent, so that another one can be elected")]
+#[error("this leader lost its quorum and stopped sending, so that another leader can be elected")]
 struct Muted;
 
 fn unread(error: &WireError) -> RpcError {
@@ -176,7 +176,7 @@ impl RaftClient {
         let answer = answer.and_then(|answer| {
             answer.ok_or_else(|| PeerError::Lost {
                 peer,
-                reason: "it ended without an answer".to_owned(),
+                reason: "the stream ended without a response".to_owned(),
             })
         });
         let answer = answer.map_err(|error| Unreachable::new(&error))?;

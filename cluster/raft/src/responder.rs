@@ -84,7 +84,7 @@ impl Inner {
         }
         let now_us = self.ways.clock.boot_us();
         if self.stranger.lock().replace((peer, now_us)).is_none() {
-            tracing::error!(%peer, "another cluster knows this node, which founded a second one: let it join instead");
+            tracing::error!(%peer, "this node founded a second cluster, but another one lists it: join that one instead");
         }
     }
 
@@ -135,7 +135,7 @@ impl Inner {
         let last = match taken {
             Ok(vote) => Parcel::new(Kind::Answer, &vote, Bytes::new()),
             Err(refused) => {
-                tracing::warn!(%peer, %refused, "a snapshot was not taken");
+                tracing::warn!(%peer, %refused, "a received snapshot was rejected");
                 Parcel::new(Kind::Refusal, &refused, Bytes::new())
             }
         };

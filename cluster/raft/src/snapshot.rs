@@ -146,10 +146,11 @@ impl SnapshotFile {
         let mut magic = [0; 8];
         file.read_exact(&mut magic)?;
         if &magic != MAGIC {
-            return Err(damaged("it does not begin like one"));
+            return Err(damaged("wrong magic number"));
         }
         let meta = read_chunk(&mut file)?;
-        let meta = rmp_serde::from_slice(&meta).map_err(|_| damaged("its header"))?;
+        let meta =
+            rmp_serde::from_slice(&meta).map_err(|_| damaged("its header cannot be decoded"))?;
         Ok((meta, Chunks { file, over: false }))
     }
 

@@ -112,7 +112,7 @@ pub struct Batch {
 
 /// A batch that is too large to be one log item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a batch of {bytes} bytes is over the {BATCH_BYTES_MAX} that one log item may have")]
+#[error("a batch of {bytes} bytes exceeds the limit of {BATCH_BYTES_MAX} for one log entry")]
 pub struct BatchTooLarge {
     /// How many bytes it has.
     pub bytes: usize,

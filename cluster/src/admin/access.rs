@@ -56,10 +56,10 @@ pub enum AccessError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// It was not agreed on, or nobody knows whether it was.
-    #[error("the change was not agreed on: {0}")]
+    #[error("the change could not be confirmed as committed: {0}")]
     Unordered(#[from] ControlError),
     /// It was agreed on, and these nodes may not know it yet.
-    #[error("the change was made, and these nodes may not know it yet: {}", names(.waiting))]
+    #[error("the change was committed, but these nodes may not have applied it yet: {}", names(.waiting))]
     Unconfirmed {
         /// Who may not.
         waiting: Vec<NodeId>,
@@ -89,7 +89,7 @@ impl AccessError {
             Self::Refused(refusal) => refusal.hint(),
             Self::Unordered(error) => error.hint(),
             Self::Unconfirmed { .. } => {
-                "send it again to have it confirmed, which is harmless; a node that is cut off trusts no token after 5 s"
+                "repeat the request to confirm the change, which is safe; a node that is cut off accepts no token after 5 s"
             }
         }
     }

@@ -440,7 +440,7 @@ impl ClusterHandle {
         let deadline = deadline.min(directed.clock.deadline(STEP));
         let asked = directed.consensus.propose(vec![command], deadline).await;
         if let Err(error) = &asked {
-            tracing::debug!(%error, "stepping aside was not agreed on; it is asked for again");
+            tracing::debug!(%error, "failed to commit that this node steps aside; retrying");
         }
         asked.is_ok()
     }

@@ -23,7 +23,7 @@ pub enum PinError {
     #[error(transparent)]
     Access(#[from] AccessError),
     /// No answer came from a holder.
-    #[error("a node that may hold a block gave no answer: {0}")]
+    #[error("a node that may hold a block did not respond: {0}")]
     Request(#[from] RequestError),
 }
 
@@ -44,7 +44,7 @@ impl PinError {
         match self {
             Self::Unknown(error) => error.hint(),
             Self::Access(error) => error.hint(),
-            Self::Request(_) => "send it again: that is harmless",
+            Self::Request(_) => "repeat the request, which is safe",
         }
     }
 }

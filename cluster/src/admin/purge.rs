@@ -19,7 +19,7 @@ pub enum PurgeError {
     #[error(transparent)]
     Unknown(#[from] UnknownService),
     /// It was not ordered, or nobody knows whether it was.
-    #[error("the purge was not ordered: {0}")]
+    #[error("the purge could not be confirmed as committed: {0}")]
     Unordered(#[from] ControlError),
     /// The purge was ordered, and these nodes have not confirmed it in time. What was stored before is unreachable through
     /// all others.
@@ -56,9 +56,9 @@ impl PurgeError {
             Self::Unknown(error) => error.hint(),
             Self::Unordered(error) => error.hint(),
             Self::Unconfirmed { .. } => {
-                "bring these nodes back, or `ultrakv node forget` one that is gone for good; sending the purge again is harmless"
+                "bring these nodes back, or `ultrakv node forget` one that is permanently gone; repeating the purge is safe"
             }
-            Self::Stopped(_) => "send the purge again to have it confirmed; that is harmless",
+            Self::Stopped(_) => "repeat the purge to confirm it, which is safe",
         }
     }
 }

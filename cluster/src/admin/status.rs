@@ -135,16 +135,16 @@ pub struct Failover {
 impl Failover {
     const OF_FEW: Self = Self {
         promised: false,
-        detail: "not promised on fewer than three nodes: what is left of two is no majority",
+        detail: "not guaranteed with fewer than three nodes: one node of two is not a majority",
     };
     const OF_ONE_COPY: Self = Self {
         promised: false,
-        detail: "not promised with one copy of a slot: its entries end with the node that has them; undo a drain, add a node or raise \
+        detail: "not guaranteed with one copy of a slot: its entries are lost with their node; undo a drain, add a node or raise \
                  cluster.copies",
     };
     const OF_MANY: Self = Self {
         promised: true,
-        detail: "a node that is lost is replaced by those that hold its slots in sync",
+        detail: "when a node is lost, the in-sync replicas of its slots take over",
     };
 
     /// Of so many voters, with these slots each.
@@ -208,7 +208,7 @@ impl ClusterHandle {
             Phase::Starting => ("starting", String::new()),
             Phase::Waiting => (
                 "waiting",
-                "told neither to found a cluster nor whom to join".into(),
+                "not configured to found a cluster or to join one".into(),
             ),
             Phase::Entering { reason } => ("entering", reason),
             Phase::Member => ("member", self.second_cluster()),
@@ -260,8 +260,8 @@ impl ClusterHandle {
         let stranger = self.inner.directed.consensus.stranger();
         stranger.map_or_else(String::new, |node| {
             format!(
-                "{node} is of another cluster, which this node was in before it lost its disk; name others of that one in \
-                 cluster.join, and start this node on an empty node.data"
+                "{node} belongs to another cluster, which this node was in before it lost its disk; list members of that \
+                 cluster in cluster.join, and start this node on an empty node.data"
             )
         })
     }
@@ -328,7 +328,7 @@ impl ClusterHandle {
         let is_up = self.is_up();
         let mut members = status.members.iter();
         let me = members.find(|member| member.node_id == status.node_id);
-        let state = me.map_or("no member", |member| word(member.state));
+        let state = me.map_or("not a member", |member| word(member.state));
         // A member that started again is taken back by a majority, so the first one after a power cut lacks nothing else.
         let awaits_quorum =
             !status.quorum.held && me.is_some_and(|me| me.boot_id != self.boot_id());
@@ -338,7 +338,7 @@ impl ClusterHandle {
                 ok: down.is_empty(),
                 entries_only: false,
                 detail: if down.is_empty() {
-                    format!("{} actors run", actors.len())
+                    format!("{} actors running", actors.len())
                 } else {
                     format!("not running: {}", down.join(", "))
                 },
@@ -362,8 +362,8 @@ impl ClusterHandle {
                     status.quorum.voters,
                     status.quorum.needed,
                     match status.raft.leader {
-                        Some(leader) => format!("{leader} leads"),
-                        None => "nobody leads".to_owned(),
+                        Some(leader) => format!("{leader} is the leader"),
+                        None => "no leader".to_owned(),
                     }
                 ),
             },

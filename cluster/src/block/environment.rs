@@ -49,7 +49,7 @@ pub trait BlockArenas: fmt::Debug + Send + Sync + 'static {
 
 /// A batch was not agreed on, or nobody knows whether it was; sending it again is harmless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a batch of the directory is not known to be agreed on: {reason}")]
+#[error("a directory batch is not known to be committed: {reason}")]
 pub struct SinkError {
     /// Why.
     pub reason: String,

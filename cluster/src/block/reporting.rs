@@ -106,7 +106,7 @@ impl DirectoryReporting {
                 let applied = match proposed.await {
                     Ok(Ok(applied)) => Some(applied),
                     Ok(Err(error)) => {
-                        tracing::debug!(%error, "a batch of the directory is sent again");
+                        tracing::debug!(%error, "resending a directory batch");
                         None
                     }
                     Err(_) => None,

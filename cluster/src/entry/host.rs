@@ -224,7 +224,7 @@ impl EntryHost {
         let notes = match note::unpack(peer, parcel) {
             Ok(notes) => notes,
             Err(error) => {
-                tracing::warn!(%peer, %error, "notes of a peer's replicas are dropped");
+                tracing::warn!(%peer, %error, "dropped invalid replication messages from a peer");
                 return;
             }
         };

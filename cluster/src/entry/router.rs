@@ -121,7 +121,7 @@ impl EntryRouter {
     pub fn new(host: &EntryHost) -> Self {
         let seconds = |operation: &'static str| histogram!(telemetry::REQUEST_SECONDS, "operation" => operation);
         let shared = Arc::clone(host.shared());
-        metrics::describe_counter!(RETRIES, "Questions about entries that were asked again");
+        metrics::describe_counter!(RETRIES, "Entry requests that were retried");
         Self {
             inner: Arc::new(Inner {
                 clock: shared.links.clock.clone(),
@@ -230,7 +230,7 @@ impl EntryRouter {
             hint: hint.to_owned(),
         };
         let (slot, wait_ms, request) = wire::read_ask(&parcel).map_err(|error| {
-            tracing::warn!(%peer, %error, "a peer's question about an entry is refused");
+            tracing::warn!(%peer, %error, "refused a malformed entry request from a peer");
             refused(
                 MALFORMED,
                 error.to_string(),
@@ -324,7 +324,7 @@ impl Inner {
     ) -> Attempt {
         let owner = word.and_then(|word| word.ownership.owner());
         let node = owner.map(|owner| tracing::field::display(owner.node));
-        tracing::debug!(target: ROUTE, slot, owner = node, "the owner of a slot is asked");
+        tracing::debug!(target: ROUTE, slot, owner = node, "sending the request to the slot's owner");
         match owner {
             Some(owner) if owner.node == self.me => self.here(slot, request, deadline).await,
             Some(owner) => self.there(slot, owner, &request, deadline).await,
@@ -386,7 +386,7 @@ impl Inner {
             Ok(parcel) => match wire::read_answer(slot, &parcel) {
                 Ok(answer) => Attempt::Answered(answer),
                 Err(error) => {
-                    tracing::warn!(node = %owner.node, %error, "an owner's answer is not understood");
+                    tracing::warn!(node = %owner.node, %error, "failed to decode the slot owner's response");
                     Attempt::InDoubt(RequestError::Stopped)
                 }
             },

@@ -57,19 +57,19 @@ fn verdict(named: usize, said: &BTreeMap<NodeId, Standing>) -> Verdict {
     }
     if let Some(rival) = of(Standing::Founds).next() {
         return Verdict::Wait(format!(
-            "{rival} is told to found a cluster too: set cluster.found on one node only"
+            "{rival} is also configured to found a cluster: set cluster.found on one node only"
         ));
     }
     if named == 0 {
-        let why = "cluster.join names no other node: leave it out where there is none";
+        let why = "cluster.join names no other node: omit it if there is none";
         return Verdict::Wait(why.to_owned());
     }
     if said.len().saturating_mul(2) > named {
         return Verdict::Found;
     }
     Verdict::Wait(format!(
-        "{} of {named} other nodes in cluster.join say that they are in no cluster, and more than half must before this one founds \
-         a cluster",
+        "{} of {named} other nodes in cluster.join report that they are in no cluster; more than half must do so before \
+         this node founds a cluster",
         said.len()
     ))
 }
@@ -152,7 +152,7 @@ impl ReconcilerShared {
         deadline: Deadline,
     ) -> Result<(NodeId, Standing), String> {
         let lanes = self.lanes.as_ref();
-        let lanes = lanes.ok_or("this node has no certificates to ask others with")?;
+        let lanes = lanes.ok_or("this node has no certificates to contact other nodes with")?;
         let node = lanes.quic.introduce(address, deadline).await;
         let node = node.map_err(|error| error.to_string())?;
         let standing = self.consensus.standing(node, deadline).await;

@@ -79,10 +79,7 @@ impl ReconcilerShared {
             self.come_back(view, &origin).await
         };
         if let Err(reason) = tried {
-            tracing::warn!(
-                reason,
-                "this node is not in its cluster yet; it tries again"
-            );
+            tracing::warn!(reason, "this node has not joined its cluster yet; retrying");
             self.set_phase(Phase::Entering { reason });
         }
     }
@@ -177,7 +174,9 @@ impl ReconcilerShared {
                 refusal.hint()
             )),
             // Another life of this node came in between; the next try sees it.
-            Outcome::Stale(_) => Err("another life of this node was faster".to_owned()),
+            Outcome::Stale(_) => {
+                Err("another incarnation of this node registered first".to_owned())
+            }
         }
     }
 

@@ -95,7 +95,7 @@ impl ReconcilerShared {
             for blocks in blocks.chunks(BLOCKS_MAX) {
                 let deadline = self.clock.deadline(KEEP_WITHIN);
                 if let Err(error) = self.cache.pin(&domain, blocks, pin, deadline).await {
-                    tracing::debug!(%error, "pins were not looked after; it is done again");
+                    tracing::debug!(%error, "failed to apply hard pins; retrying");
                     is_done = false;
                 }
             }

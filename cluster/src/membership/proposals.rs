@@ -134,7 +134,7 @@ impl SlotProposals {
             }
             let deadline = consensus.clock().deadline(PROPOSE_WITHIN);
             if let Err(error) = consensus.propose(commands, deadline).await {
-                tracing::debug!(%error, "changes of slots were not agreed on; they are asked for again");
+                tracing::debug!(%error, "failed to commit slot changes; they will be proposed again");
                 tokio::time::sleep(REST).await;
             }
         }

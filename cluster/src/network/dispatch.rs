@@ -71,7 +71,7 @@ pub(crate) struct NoPeers;
 fn alone(peer: NodeId) -> PeerError {
     PeerError::Unreachable {
         peer,
-        reason: "this node is a cluster by itself".to_owned(),
+        reason: "this node is a single-node cluster".to_owned(),
     }
 }
 
@@ -174,7 +174,7 @@ impl Responder for Handlers {
         let served = async move {
             let answer = self.serve(peer, ask).await;
             let refused = answer.as_ref().err().map(|refused| refused.code.as_str());
-            tracing::debug!(target: ROUTE, refused, "a peer was answered");
+            tracing::debug!(target: ROUTE, refused, "responded to a peer");
             answer
         };
         trace::within(origin, served).instrument(span).boxed()

@@ -61,7 +61,7 @@ impl Drop for ControlRuntime {
 /// Moves the calling thread ahead; on Linux the priority of "this process" is the thread's own.
 fn go_ahead() {
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        tracing::debug!(%error, "the threads that agree have no right to go ahead of others");
+        tracing::debug!(%error, "no permission to raise the priority of the consensus threads");
     }
 }
 

@@ -22,7 +22,7 @@ pub enum LaneError {
         source: std::io::Error,
     },
     /// A library below does not take these settings.
-    #[error("the lane's settings are refused: {reason}")]
+    #[error("the transport settings are invalid: {reason}")]
     Settings {
         /// What it said.
         reason: String,

@@ -292,7 +292,7 @@ impl Caller for BulkLane {
     }
 
     fn post(&self, peer: NodeId, parcel: Parcel) -> bool {
-        tracing::debug!(%peer, kind = ?parcel.kind, "the bulk lane carries requests only");
+        tracing::debug!(%peer, kind = ?parcel.kind, "dropped a one-way message: the bulk transport carries requests only");
         self.shared.meters.posts_dropped.increment(1);
         false
     }

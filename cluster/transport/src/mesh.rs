@@ -69,13 +69,13 @@ pub enum Presence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReportError {
     /// There is no session with it.
-    #[error("the node is not present")]
+    #[error("there is no session with the node")]
     Absent,
     /// It did not answer in time.
     #[error("the node did not answer in time")]
     Deadline,
     /// Its session or its actor ended meanwhile.
-    #[error("the node went away while it was asked")]
+    #[error("the node disconnected during the request")]
     Lost,
 }
 
@@ -94,8 +94,8 @@ impl ReportError {
     #[must_use]
     pub const fn hint(self) -> &'static str {
         match self {
-            Self::Absent => "see whether the node runs and its cluster port can be reached",
-            Self::Deadline | Self::Lost => "ask again after a moment",
+            Self::Absent => "check that the node is running and its cluster port is reachable",
+            Self::Deadline | Self::Lost => "try again after a moment",
         }
     }
 }
@@ -186,7 +186,7 @@ impl Mesh {
     /// Takes a stream of kind [`Kind::Mesh`] that a peer opened, until its end; for the node's responder.
     pub async fn accept(&self, peer: NodeId, first: Parcel, stream: Box<dyn ParcelStream>) {
         if first.kind != Kind::Mesh || peer >= self.shared.plan.node {
-            tracing::debug!(%peer, "a stream that should not be is no session");
+            tracing::debug!(%peer, "ignored an unexpected mesh stream");
             return;
         }
         let Some(life) = self.shared.life.load_full() else {

@@ -65,7 +65,7 @@ impl Parcel {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// Nothing was sent: no address, no connection, or this node is stopping.
-    #[error("node {peer} is not reached: {reason}")]
+    #[error("node {peer} is unreachable: {reason}")]
     Unreachable {
         /// Who.
         peer: NodeId,
@@ -73,7 +73,7 @@ pub enum PeerError {
         reason: String,
     },
     /// As much is under way to this peer as may be; nothing was sent.
-    #[error("too much is under way to node {peer}")]
+    #[error("too many requests to node {peer} are in flight")]
     Busy {
         /// Who.
         peer: NodeId,
@@ -135,10 +135,10 @@ impl PeerError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Unreachable { .. } | Self::Lost { .. } => {
-                "see whether the node runs and its cluster port can be reached from here"
+                "check that the node is running and its cluster port is reachable from here"
             }
             Self::Busy { .. } | Self::Deadline { .. } => "try again after a moment",
-            Self::Refused { .. } => "the refusal says what to do",
+            Self::Refused { .. } => "follow the hint in the peer's refusal",
             Self::Protocol { .. } => "compare the versions of both nodes",
         }
     }

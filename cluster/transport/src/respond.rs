@@ -27,7 +27,7 @@ pub(super) async fn respond(
         Ok(Ok(answer)) => answer,
         Ok(Err(_)) => {
             meters.answer_failed("lane_panic");
-            tracing::error!(peer = %node, "a request of a peer made its responder panic");
+            tracing::error!(peer = %node, "the handler of a peer's request panicked");
             Err(refused(
                 "lane_panic",
                 "the node failed while it answered",

@@ -29,20 +29,20 @@ fn describe() {
                 REQUESTS_FAILED,
                 "Requests between nodes that ended without an answer",
             ),
-            (FRAMES_REFUSED, "Frames of peers that were refused"),
+            (FRAMES_REFUSED, "Frames from peers that were refused"),
             (
                 HANDSHAKES_FAILED,
                 "Connections that were refused or never finished",
             ),
             (
                 POSTS_DROPPED,
-                "Messages to peers that were dropped for want of room or connection",
+                "One-way messages to peers that were dropped for lack of queue space or a connection",
             ),
         ] {
             metrics::describe_counter!(name, text);
         }
         metrics::describe_counter!(BYTES, Unit::Bytes, "Bytes of whole frames between nodes");
-        metrics::describe_gauge!(CONNECTIONS, "Connections between nodes that stand");
+        metrics::describe_gauge!(CONNECTIONS, "Open connections between nodes");
     });
 }
 

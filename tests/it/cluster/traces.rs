@@ -19,13 +19,13 @@ pub(super) fn the_owner_of_a_slot_logs_the_trace_of_the_request_that_another_nod
         written.ok().filter(|written| written.status < 300)?;
         let log = cluster.process(1).expect("a node").log();
         let mut lines = log.lines();
-        let line = lines.find(|line| line.contains("a peer was answered") && line.contains(TRACE));
+        let line = lines.find(|line| line.contains("responded to a peer") && line.contains(TRACE));
         line.map(str::to_owned)
     });
     assert!(line.contains("r-traced"), "{line}");
     eventually("the door's node names the owner", || {
         let log = cluster.process(0).expect("a node").log();
-        let names = |line: &str| line.contains("the owner of a slot") && line.contains(TRACE);
+        let names = |line: &str| line.contains("to the slot's owner") && line.contains(TRACE);
         log.lines().any(names).then_some(())
     });
 }

@@ -109,23 +109,23 @@ impl Section {
 pub enum BatchError {
     /// Not the length of a head and whole records, or longer than a batch may be.
     #[error(
-        "{bytes} bytes are no batch of the directory: 16 and a multiple of 48, at most {BATCH_BYTES_MAX}"
+        "invalid directory batch length of {bytes} bytes: expected 16 plus a multiple of 48, at most {BATCH_BYTES_MAX}"
     )]
     Length {
         /// Bytes given.
         bytes: usize,
     },
     /// It does not begin as a batch of this version.
-    #[error("the bytes {found:02x?} do not begin a batch of version {VERSION}")]
+    #[error("the bytes {found:02x?} are not the header of a version {VERSION} batch")]
     Head {
         /// The first eight bytes.
         found: [u8; 8],
     },
     /// It was damaged.
-    #[error("the checksum of a batch of the directory is wrong")]
+    #[error("directory batch checksum mismatch")]
     Checksum,
     /// A record that means nothing, or that has another encoding.
-    #[error("record {record} of a batch (op {op}) means nothing")]
+    #[error("record {record} of a batch (op {op}) is invalid")]
     Record {
         /// Its place in the batch.
         record: usize,
@@ -133,13 +133,13 @@ pub enum BatchError {
         op: u8,
     },
     /// A report announces more changes than follow, or other records follow it.
-    #[error("record {record} of a batch should be a change of the report before it, but is none")]
+    #[error("record {record} of a batch is not the change that the preceding report announced")]
     Changes {
         /// Its place in the batch.
         record: usize,
     },
     /// A change that no report announced.
-    #[error("record {record} of a batch is a change of no report")]
+    #[error("record {record} of a batch is a change that belongs to no report")]
     Stray {
         /// Its place in the batch.
         record: usize,
@@ -166,7 +166,7 @@ impl BatchError {
         match self {
             Self::Head { .. } => "upgrade this node: a newer build wrote the batch",
             Self::Checksum | Self::Length { .. } => {
-                "suspect the disk or memory: remove the node's data and let it join again"
+                "the disk or memory may be faulty: remove the node's data and let it join again"
             }
             Self::Record { .. } | Self::Changes { .. } | Self::Stray { .. } => {
                 "report it with the versions of all nodes"

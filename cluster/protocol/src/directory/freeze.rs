@@ -52,7 +52,7 @@ impl Frozen {
 
 /// A picture is being taken already; there is one at a time, so that at most one copy of the rows exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a snapshot of the directory is being made already")]
+#[error("a directory snapshot is already in progress")]
 pub struct FreezeBusy;
 
 impl FreezeBusy {

@@ -43,22 +43,22 @@ const KIND_END: u8 = 3;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// Shorter or longer than a chunk can be, or than it says.
-    #[error("a chunk of {bytes} bytes is no chunk of a directory's snapshot")]
+    #[error("invalid directory snapshot chunk length: {bytes} bytes")]
     Length {
         /// Bytes given.
         bytes: usize,
     },
     /// It does not begin as a chunk of this version.
-    #[error("the bytes {found:02x?} do not begin a chunk of version {VERSION}")]
+    #[error("the bytes {found:02x?} are not the header of a version {VERSION} chunk")]
     Head {
         /// The first eight bytes.
         found: [u8; 8],
     },
     /// It was damaged.
-    #[error("the checksum of a chunk of a directory's snapshot is wrong")]
+    #[error("directory snapshot chunk checksum mismatch")]
     Checksum,
     /// A chunk is missing, or comes twice.
-    #[error("chunk {found} of a directory's snapshot came where {expected} was expected")]
+    #[error("received directory snapshot chunk {found}, expected chunk {expected}")]
     Order {
         /// The chunk that should have come.
         expected: u32,
@@ -74,19 +74,19 @@ pub enum SnapshotError {
         ours: u64,
     },
     /// It lists more than its limit allows.
-    #[error("a directory's snapshot lists more than its limit of {bytes_max} bytes allows")]
+    #[error("the directory snapshot exceeds its limit of {bytes_max} bytes")]
     TooLarge {
         /// The limit.
         bytes_max: u64,
     },
     /// What it says cannot be: an unknown number, rows out of order, a slot that is none.
-    #[error("a directory's snapshot cannot be: {what}")]
+    #[error("the directory snapshot is invalid: {what}")]
     Content {
         /// What was found.
         what: &'static str,
     },
     /// The last chunk has not come.
-    #[error("a directory's snapshot ended after {chunks} chunks, before its last")]
+    #[error("the directory snapshot is incomplete: it ended after {chunks} chunks")]
     Incomplete {
         /// Chunks that came.
         chunks: u32,
@@ -119,7 +119,7 @@ impl SnapshotError {
                 "report it with the versions of all nodes"
             }
             Self::Length { .. } | Self::Checksum | Self::Order { .. } | Self::Incomplete { .. } => {
-                "the snapshot is asked for again; if it stays, suspect memory or the network card"
+                "the snapshot will be requested again; if the error persists, check the memory and the network card"
             }
         }
     }
@@ -371,14 +371,12 @@ impl Rebuild {
             (KIND_ROWS, 1..) => self.groups(&mut reader)?,
             (KIND_END, 1..) => {
                 if reader.u64() != Some(self.rows_count) {
-                    return Err(content("another count of rows at its end"));
+                    return Err(content("the row count in the last chunk does not match"));
                 }
                 self.is_complete = true;
             }
             _ => {
-                return Err(content(
-                    "a chunk of an unknown kind, or of one that does not belong there",
-                ));
+                return Err(content("an unknown or misplaced kind of chunk"));
             }
         }
         if !reader.bytes.is_empty() {
@@ -405,7 +403,7 @@ impl Rebuild {
     }
 
     fn head(&mut self, reader: &mut Reader<'_>) -> Result<(), SnapshotError> {
-        let short = || content("a head that ends too early");
+        let short = || content("a truncated header");
         let theirs = reader.u64().ok_or_else(short)?;
         let ours = self.writer.bytes_max;
         if theirs != ours {
@@ -413,7 +411,7 @@ impl Rebuild {
         }
         if reader.flag().ok_or_else(short)? {
             let place = reader.place().filter(|place| place.is_valid());
-            let place = place.ok_or_else(|| content("a sweep in no slot"))?;
+            let place = place.ok_or_else(|| content("an invalid sweep position"))?;
             self.writer.sweep = Some(Sweep {
                 slot: place.slot,
                 key: place.key,
@@ -421,21 +419,21 @@ impl Rebuild {
         }
         for _ in 0..reader.u16().ok_or_else(short)? {
             let (number, numbered) =
-                read_numbered(reader).ok_or_else(|| content("a number that cannot be"))?;
+                read_numbered(reader).ok_or_else(|| content("an invalid incarnation number"))?;
             if self.lives.numbered(number).is_some() {
-                return Err(content("a number twice"));
+                return Err(content("a duplicate incarnation number"));
             }
             self.lives.put(number, numbered);
         }
         for _ in 0..reader.u16().ok_or_else(short)? {
             let (boot, current, sequence) = read_current(reader).ok_or_else(short)?;
             if !self.lives.restore(boot, current) {
-                return Err(content("a life that its number does not stand for"));
+                return Err(content("an incarnation that does not match its number"));
             }
             self.writer.set_sequence(current.number, sequence);
         }
         if !self.lives.is_whole(self.writer.sweep.is_some()) {
-            return Err(content("a number that nobody would ever free"));
+            return Err(content("an incarnation number that would never be freed"));
         }
         Ok(())
     }
@@ -443,15 +441,13 @@ impl Rebuild {
     fn groups(&mut self, reader: &mut Reader<'_>) -> Result<(), SnapshotError> {
         while !reader.bytes.is_empty() {
             let head = reader.u16().zip(reader.u32());
-            let (slot, count) = head.ok_or_else(|| content("a group that ends too early"))?;
+            let (slot, count) = head.ok_or_else(|| content("a truncated row group"))?;
             if slot < self.slot || slot >= SLOT_COUNT || count == 0 {
                 return Err(content("a slot out of order, or empty"));
             }
             self.close_slots(slot);
             for _ in 0..count {
-                let row = reader
-                    .row()
-                    .ok_or_else(|| content("a row that cannot be"))?;
+                let row = reader.row().ok_or_else(|| content("an invalid row"))?;
                 self.row(row)?;
             }
         }
@@ -470,10 +466,10 @@ impl Rebuild {
                 .take(at)
                 .any(|other| other.life == holder.life);
             if !is_known || twice {
-                return Err(content("a holder that is not known, or twice"));
+                return Err(content("an unknown or duplicate holder"));
             }
             if self.is_swept(*key) && self.lives.is_sweeping(holder.life) {
-                return Err(content("a holder that the sweep has struck off already"));
+                return Err(content("a holder that the sweep has already removed"));
             }
             self.writer.gain(holder.life);
         }

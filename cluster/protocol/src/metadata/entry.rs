@@ -55,7 +55,7 @@ impl EntryDecodeError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Newer { .. } => {
-                "start the newer binary again: the cluster's version was raised and is not lowered"
+                "run the newer binary again: the cluster's version was raised and cannot be lowered"
             }
             Self::Damaged { .. } => "let the node join again with an empty data folder",
         }
@@ -79,7 +79,7 @@ impl Entry {
         let (magic, rest) = bytes.split_first_chunk().ok_or(damaged("too short"))?;
         let (version, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
         if *magic != MAGIC {
-            return Err(damaged("another kind of bytes"));
+            return Err(damaged("wrong magic number"));
         }
         let found = u16::from_le_bytes(*version);
         if found > COMMANDS_VERSION {
@@ -101,13 +101,13 @@ impl Entry {
             let (command, after) = after.split_at_checked(length).ok_or(damaged("cut off"))?;
             let command = command_of(command).ok_or(damaged("not a command"))?;
             if command.readable_since() > found {
-                return Err(damaged("a command newer than it says"));
+                return Err(damaged("a command is newer than the entry's version"));
             }
             commands.push(command);
             rest = after;
         }
         if !rest.is_empty() {
-            return Err(damaged("bytes after its end"));
+            return Err(damaged("trailing bytes"));
         }
         Ok(Self(commands))
     }

@@ -86,13 +86,13 @@ pub enum Present {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The first command of a cluster must found it.
-    #[error("the cluster is not founded")]
+    #[error("the cluster has not been founded yet")]
     NotFounded,
     /// A second founding.
-    #[error("the cluster is founded already")]
+    #[error("the cluster has already been founded")]
     FoundedAlready,
     /// A log entry at or below one that was applied.
-    #[error("log entry {index} was applied before; the last was {applied}")]
+    #[error("log entry {index} was already applied; the last applied entry is {applied}")]
     AppliedBefore {
         /// Its index.
         index: u64,
@@ -108,7 +108,7 @@ pub enum Refusal {
         present: u16,
     },
     /// A version that some member does not speak.
-    #[error("not every member speaks version {version}")]
+    #[error("not every member supports version {version}")]
     VersionNotSpoken {
         /// The version that was meant.
         version: u16,
@@ -117,13 +117,13 @@ pub enum Refusal {
     #[error("there is no such member")]
     UnknownMember,
     /// A member that joins has an id that another one uses.
-    #[error("a member with this id is there already")]
+    #[error("a member with this id already exists")]
     MemberThere,
     /// A life that is over, or was never told.
-    #[error("this life of the node or shard is not its present one")]
+    #[error("this is not the current incarnation of the node or shard")]
     OtherLife,
     /// A change of state that no member makes.
-    #[error("a member does not go from {from} to {to}")]
+    #[error("a member cannot change from {from} to {to}")]
     Transition {
         /// Where it is.
         from: super::MemberState,
@@ -140,7 +140,7 @@ pub enum Refusal {
     #[error("there is no such job")]
     UnknownJob,
     /// A bound is reached.
-    #[error("there is no room for more than {max} {what}")]
+    #[error("the limit of {max} {what} is reached")]
     Full {
         /// What there would be too many of.
         what: Bound,
@@ -148,7 +148,7 @@ pub enum Refusal {
         max: u64,
     },
     /// A field is not what it may be.
-    #[error("the field {field} is not what it may be")]
+    #[error("the field {field} is invalid")]
     Field {
         /// Its name.
         field: FieldName,
@@ -157,7 +157,7 @@ pub enum Refusal {
     #[error("the directory batch cannot be read")]
     DirectoryBatch,
     /// A node that asks to join has a store that another cluster wrote.
-    #[error("this node's data is of another cluster than the one that it asked to join")]
+    #[error("this node's data belongs to a different cluster than the one it tried to join")]
     OtherCluster,
 }
 
@@ -275,30 +275,36 @@ impl Refusal {
         match self {
             Self::NotFounded => "found the cluster first, once, on one node",
             Self::FoundedAlready => "join the cluster instead of founding it again",
-            Self::AppliedBefore { .. } => "nothing to do: it took effect when it was applied first",
+            Self::AppliedBefore { .. } => "nothing to do: it took effect when it was first applied",
             Self::VersionNotReached { .. } => {
-                "upgrade every member; the cluster's version follows by itself within a second"
+                "upgrade every member; the cluster's version is then raised automatically within a second"
             }
             Self::VersionNotSpoken { .. } => {
-                "run a binary on every member that speaks this version"
+                "run a binary that supports this version on every member"
             }
-            Self::UnknownMember => "let the node join, or name one that the status lists",
+            Self::UnknownMember => {
+                "join the node to the cluster, or name a member that the status lists"
+            }
             Self::MemberThere => {
-                "give every node a certificate of its own; one that lost its disk gets in once its former life is down"
+                "give every node its own certificate; a node that lost its disk can rejoin once its old incarnation is down"
             }
             Self::OtherCluster => {
                 "empty node.data, or name members of its own cluster in cluster.join"
             }
-            Self::OtherLife => "tell the present life first; what an earlier one asks for is void",
-            Self::Transition { .. } => {
-                "look at the member's state in the status and try what follows it"
+            Self::OtherLife => {
+                "register the current incarnation first; commands from an earlier one are ignored"
             }
-            Self::LastMember => "stop the node instead; its data goes with the cluster",
+            Self::Transition { .. } => {
+                "check the member's state in the status and request a transition that is valid from it"
+            }
+            Self::LastMember => {
+                "stop the node instead; that ends the cluster, and its data is lost"
+            }
             Self::UnknownService => "name a service that the settings list under `services`",
-            Self::UnknownJob => "name a job that the list of jobs shows",
+            Self::UnknownJob => "name a job from the job list",
             Self::Full { .. } => "remove what is no longer needed",
             Self::Field { .. } => {
-                "give at most 255 bytes without control characters, and numbers within their bounds"
+                "use at most 255 bytes without control characters, and keep numbers within their bounds"
             }
             Self::DirectoryBatch => {
                 "report it: the shard's node built a batch that no node can read"

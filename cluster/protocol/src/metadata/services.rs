@@ -67,7 +67,7 @@ impl Serialize for Secret {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
             return Err(serde::ser::Error::custom(
-                "a secret is not written where people read",
+                "a secret cannot be serialized to a human-readable format",
             ));
         }
         self.0.serialize(serializer)

@@ -67,9 +67,9 @@ impl SnapshotError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Newer { .. } => {
-                "start the newer binary again: the cluster's version was raised and is not lowered"
+                "run the newer binary again: the cluster's version was raised and cannot be lowered"
             }
-            Self::Damaged { .. } => "drop it and take the snapshot again from another node",
+            Self::Damaged { .. } => "discard the snapshot and fetch it again from another node",
             Self::Directory(error) => error.hint(),
         }
     }
@@ -212,10 +212,10 @@ impl Rebuild {
             return Err(damaged("a chunk is cut off"));
         };
         if [a, b, c] != MAGIC {
-            return Err(damaged("another kind of bytes"));
+            return Err(damaged("wrong magic number"));
         }
         if u64::from_le_bytes(*sum) != checksum(head, body) {
-            return Err(damaged("a checksum does not fit"));
+            return Err(damaged("checksum mismatch"));
         }
         let found = u16::from_le_bytes([v0, v1]);
         if found > COMMANDS_VERSION {
@@ -233,14 +233,15 @@ impl Rebuild {
             KIND_SLOTS => {
                 self.read_core()?;
                 let is_piece = self.slots.as_mut().is_some_and(|slots| slots.push(body));
-                is_piece.then_some(()).ok_or(damaged("not slots"))
+                is_piece
+                    .then_some(())
+                    .ok_or(damaged("an invalid slots chunk"))
             }
             KIND_DIRECTORY => {
                 self.read_slots()?;
-                let directory = self
-                    .directory
-                    .as_mut()
-                    .ok_or(damaged("records before the founding"))?;
+                let directory = self.directory.as_mut().ok_or(damaged(
+                    "directory records in a cluster that has not been founded",
+                ))?;
                 Ok(directory.push(body)?)
             }
             KIND_END if body.is_empty() => {
@@ -254,7 +255,7 @@ impl Rebuild {
 
     fn core_chunk(&mut self, body: &[u8]) -> Result<(), SnapshotError> {
         if self.core.is_some() || self.core_bytes.len() + body.len() > CORE_BYTES_MAX {
-            return Err(damaged("a chunk that does not belong there"));
+            return Err(damaged("a misplaced chunk"));
         }
         self.core_bytes.extend_from_slice(body);
         Ok(())
@@ -265,8 +266,8 @@ impl Rebuild {
         if self.core.is_some() {
             return Ok(());
         }
-        let core: Core =
-            rmp_serde::from_slice(&self.core_bytes).map_err(|_| damaged("not a state"))?;
+        let core: Core = rmp_serde::from_slice(&self.core_bytes)
+            .map_err(|_| damaged("the state cannot be decoded"))?;
         if core.version > COMMANDS_VERSION {
             return Err(SnapshotError::Newer {
                 found: core.version,
@@ -294,7 +295,7 @@ impl Rebuild {
             core.slots = Arc::new(slots.ok_or(damaged("slots are missing"))?);
         }
         if !core.is_valid() {
-            return Err(damaged("a state that no commands make"));
+            return Err(damaged("the state is inconsistent"));
         }
         self.is_checked = true;
         Ok(())

@@ -6,16 +6,16 @@ use super::DiskError;
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The disk, or the library that writes to it, refused.
-    #[error("the store of logs and votes cannot be used")]
+    #[error("the Raft log store cannot be used")]
     Disk(#[from] DiskError),
     /// An item is not what was written.
-    #[error("the store of logs and votes is damaged: {what}")]
+    #[error("the Raft log store is damaged: {what}")]
     Corrupt {
         /// Which item, and how.
         what: String,
     },
     /// Another version of the layout.
-    #[error("the store of logs and votes has layout {found}, this build reads {wanted}")]
+    #[error("the Raft log store has layout {found}, but this build reads {wanted}")]
     Version {
         /// What the store says.
         found: u64,
@@ -23,7 +23,7 @@ pub enum LogError {
         wanted: u64,
     },
     /// The writing thread is gone, after an error or a stop.
-    #[error("the store of logs and votes is closed")]
+    #[error("the Raft log store is closed")]
     Closed,
 }
 

@@ -64,7 +64,7 @@ impl LogStore {
         match disk.blob_count()? {
             0 => Self::open_on(Arc::new(disk), entropy, clock),
             blobs => Err(LogError::Corrupt {
-                what: format!("{blobs} items became files of their own"),
+                what: format!("{blobs} items were stored as separate blob files"),
             }),
         }
     }
@@ -171,7 +171,7 @@ fn identify(disk: &dyn Disk, entropy: &Entropy) -> Result<u64, LogError> {
                 });
             }
             let drawn = entropy.draw().map_err(|error| DiskError {
-                doing: "draw the store's id",
+                doing: "generate the store's id",
                 source: std::io::Error::other(error),
             })?;
             let disk_id = u64::from_le_bytes(drawn);

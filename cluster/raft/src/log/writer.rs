@@ -92,7 +92,7 @@ impl Writer {
             .name("raft-log".into())
             .spawn(move || write_all(&*disk, &clock, &jobs, &thread_figures))
             .map_err(|source| DiskError {
-                doing: "start the writing thread",
+                doing: "start the writer thread",
                 source,
             })?;
         Ok(Self {
@@ -173,7 +173,7 @@ impl Leftovers {
                     // Flushed, since the disk may move what stays, and use its former place again.
                     if let Err(error) = self.remove_some(disk).and_then(|()| disk.flush()) {
                         // The next write fails as well, and somebody waits for that.
-                        tracing::warn!(%error, "purged items are left until the next start");
+                        tracing::warn!(%error, "failed to remove purged log entries; they remain until the next start");
                         self.0.clear();
                     }
                 }
@@ -213,7 +213,7 @@ fn write_all(disk: &dyn Disk, clock: &Clock, jobs: &Receiver<Job>, figures: &Mut
             leftovers.remove_some(disk)
         });
         if let Err(error) = outcome {
-            tracing::error!(%error, "the store of logs and votes failed; this member stops");
+            tracing::error!(%error, "the Raft log store failed; this member is stopping");
             // What is durable is unknown now, so nothing more is written: later jobs find the queue closed.
             for done in waiting {
                 let _ = done.send(Err(LogError::Disk(DiskError {

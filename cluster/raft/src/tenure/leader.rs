@@ -204,7 +204,7 @@ impl Leadership {
             if self.grantor.is_barred(life) || self.grantor.declare_down(life, now_us).is_err() {
                 continue;
             }
-            tracing::warn!(node = %life.node, "its tenure ran out: the node is down");
+            tracing::warn!(node = %life.node, "a node's tenure expired; it is marked down until it renews");
             metrics::counter!("ultrakv_tenure_down_total").increment(1);
             let declared = Declared {
                 life,
@@ -216,7 +216,7 @@ impl Leadership {
         }
         for life in excusable(&view) {
             if self.excused.insert(life) {
-                tracing::info!(node = %life.node, "it is no member any more: no purge waits for it");
+                tracing::info!(node = %life.node, "the node is no longer a member; purges no longer wait for it");
                 let proposal = propose(self.consensus.clone(), Command::LeaseLost { life });
                 let proposal = proposal.map(move |_| Proposed::Excused(life));
                 self.proposals.push(proposal.boxed());

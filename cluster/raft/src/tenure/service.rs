@@ -290,11 +290,13 @@ impl Shared {
                 Ok(outcomes) => {
                     tracing::info!(
                         ?outcomes,
-                        "this node was called down and asks to be up again"
+                        "this node was marked down and asked to be marked up again"
                     );
                 }
                 // It is tried again.
-                Err(error) => tracing::debug!(%error, "this node is down and reaches no leader"),
+                Err(error) => {
+                    tracing::debug!(%error, "this node is marked down and cannot reach a leader")
+                }
             }
         })
     }

@@ -12,7 +12,7 @@ pub enum OperateError {
     #[error("this node is a cluster of one: it was started without certificates")]
     NoCluster,
     /// Draining or leaving of the only member that could keep the slots.
-    #[error("{0} is the last member: nobody else could take its slots")]
+    #[error("{0} is the last member: no other node could take its slots")]
     LastMember(NodeId),
     /// No such member.
     #[error("there is no member {0}")]
@@ -21,10 +21,10 @@ pub enum OperateError {
     #[error("there is no job {0}")]
     UnknownJob(JobId),
     /// Another job is about the same member, or about all as this one would be.
-    #[error("job {0} is under way about the same")]
+    #[error("the conflicting job {0} is still running")]
     JobRunning(JobId),
     /// The job can no longer be changed.
-    #[error("job {id} is over: it is {}", .state.name())]
+    #[error("job {id} has already ended: it is {}", .state.name())]
     JobOver {
         /// The job.
         id: JobId,
@@ -32,7 +32,7 @@ pub enum OperateError {
         state: JobState,
     },
     /// A member is in a state that this is not for.
-    #[error("{node} is {state}; this is for members that are {needed}")]
+    #[error("{node} is {state}; this operation needs a member that is {needed}")]
     WrongState {
         /// The member.
         node: NodeId,
@@ -42,7 +42,7 @@ pub enum OperateError {
         needed: &'static str,
     },
     /// The node is a member already.
-    #[error("this node is a member of the cluster {cluster} already")]
+    #[error("this node is already a member of the cluster {cluster}")]
     Member {
         /// The cluster's name.
         cluster: String,
@@ -60,7 +60,7 @@ pub enum OperateError {
         reason: String,
     },
     /// Fewer than a majority of the voters answer: nothing about the cluster can be changed.
-    #[error("no majority of the voters answers")]
+    #[error("no majority of the voters is reachable")]
     NoQuorum,
     /// The cluster's metadata refused it.
     #[error(transparent)]
@@ -98,31 +98,29 @@ impl OperateError {
             Self::NoCluster => {
                 "start it with cluster.certs and node.data (`ultrakv start --certs DIR --data DIR`) to make it a member"
             }
-            Self::LastMember(_) => {
-                "let another node join first, or stop this one: its data goes with it"
-            }
+            Self::LastMember(_) => "join another node first, or stop this one and lose its data",
             Self::UnknownNode(_) => "`ultrakv cluster layout` lists the members",
-            Self::UnknownJob(_) => "`ultrakv cluster jobs` lists the jobs that are remembered",
+            Self::UnknownJob(_) => "`ultrakv cluster jobs` lists the known jobs",
             Self::JobRunning(_) => "wait for it, or cancel it first",
-            Self::JobOver { .. } => "begin a new one",
+            Self::JobOver { .. } => "start a new job",
             Self::WrongState { .. } => {
-                "look at `ultrakv cluster layout`: only a drained member leaves, only one that is down is forgotten"
+                "check `ultrakv cluster layout`: only a drained member can leave, and only a member that is down can be forgotten"
             }
             Self::Member { .. } => {
-                "let it leave that cluster first, or start it on an empty node.data"
+                "make the node leave that cluster first, or start it on an empty node.data"
             }
             Self::BadSeed { .. } => {
-                "give what a member advertises, such as `node-1:7802`: its cluster.bind, not its HTTP door"
+                "give a member's advertised address, such as `node-1:7802`: its cluster.bind, not its HTTP listener"
             }
             Self::NoSeed { .. } => {
-                "is a member running there, with certificates of the same authority, and UDP let through?"
+                "check that a member is running there with certificates from the same authority, and that UDP is not blocked"
             }
             Self::NoQuorum => {
-                "bring members back until more than half of the voters answer; `ultrakv cluster status` shows them"
+                "bring members back until more than half of the voters are reachable; `ultrakv cluster status` shows them"
             }
             Self::Refused(refusal) => refusal.hint(),
             Self::Request(RequestError::Deadline) => {
-                "it may have been carried out: look at `ultrakv cluster jobs` before you ask again"
+                "the operation may have been applied: check `ultrakv cluster jobs` before you retry"
             }
             Self::Request(error) => error.hint(),
         }

@@ -173,6 +173,6 @@ fn every_error_has_a_code_a_message_and_a_hint() {
     }
     assert_eq!(
         errors[5].to_string(),
-        "job 00000000000000000000000000000003 is over: it is done"
+        "job 00000000000000000000000000000003 has already ended: it is done"
     );
 }

@@ -563,7 +563,7 @@ impl ShardExtension {
                         self.shared.links.callers.post(peer, parcel);
                     }
                 }
-                Err(error) => tracing::warn!(%peer, %error, "notes were not sent"),
+                Err(error) => tracing::warn!(%peer, %error, "failed to send replication messages"),
             }
         }
     }
@@ -623,7 +623,7 @@ impl ShardGuest for ShardExtension {
         let mut clients = 0;
         for GuestMessage { body, permit } in messages {
             let Ok(told) = body.downcast::<ExtensionMsg>() else {
-                tracing::warn!("a shard's guest was told what it does not know");
+                tracing::warn!("the shard extension received a message of unknown type");
                 continue;
             };
             match *told {

@@ -72,7 +72,10 @@ pub(super) fn pack(notes: &[Note]) -> Result<Vec<Parcel>, WireError> {
 pub(super) fn unpack(peer: NodeId, parcel: &Parcel) -> Result<Vec<Note>, WireError> {
     let head: Head = parcel.header()?;
     if head.notes > NOTES_MAX {
-        return Err(header_error(format!("{} notes in one frame", head.notes)));
+        return Err(header_error(format!(
+            "{} replication messages in one frame",
+            head.notes
+        )));
     }
     let mut from = rmp_serde::Deserializer::new(Cursor::new(&*parcel.payload));
     let mut notes = Vec::new();
@@ -80,14 +83,16 @@ pub(super) fn unpack(peer: NodeId, parcel: &Parcel) -> Result<Vec<Note>, WireErr
         let note = Note::deserialize(&mut from).map_err(|error| header_error(error.to_string()))?;
         if note.from.node != peer || note.slot >= SLOT_COUNT {
             return Err(header_error(format!(
-                "a note about slot {} in the name of node {}",
+                "a replication message for slot {} that claims to be from node {}",
                 note.slot, note.from.node
             )));
         }
         notes.push(note);
     }
     if from.get_ref().position() != u64::try_from(parcel.payload.len()).unwrap_or(u64::MAX) {
-        return Err(header_error("bytes behind the last note".to_owned()));
+        return Err(header_error(
+            "trailing bytes after the last replication message".to_owned(),
+        ));
     }
     Ok(notes)
 }

@@ -12,8 +12,8 @@ const JOINING: &str = "ultrakv_slots_joining";
 
 /// Tells the recorder what the metrics mean.
 pub(super) fn describe() {
-    metrics::describe_counter!(PROPOSALS, "Changes of slots that replicas asked for");
-    metrics::describe_gauge!(REPLICAS, "Replicas of slots in use");
+    metrics::describe_counter!(PROPOSALS, "Slot changes proposed by replicas");
+    metrics::describe_gauge!(REPLICAS, "Slot replicas in use");
     metrics::describe_gauge!(JOINING, "Slots that are being copied");
 }
 

@@ -82,7 +82,7 @@ pub enum EntryRefusal {
     #[error("the entry is larger than the limit")]
     TooLarge,
     /// The quota is full of entries that are never evicted: on the slot's owner, or on another node that has its entries.
-    #[error("the quota of entries is full on a node that is to keep this one")]
+    #[error("the entry quota is full on a node that must store this entry")]
     Full,
     /// The slot's versions are used up.
     #[error("the versions of this slot are used up")]
@@ -104,10 +104,10 @@ impl EntryRefusal {
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::TooLarge => "store a smaller value: name and value have a mebibyte together",
-            Self::Full => "delete kept entries or give them a TTL, or raise the budget of entries",
+            Self::TooLarge => "store a smaller value: name and value together are limited to 1 MiB",
+            Self::Full => "delete kept entries or give them a TTL, or raise the entry budget",
             Self::Exhausted => {
-                "use another name; this takes millions of years of writes or a fault"
+                "use another name; only a fault or millions of years of writes can cause this"
             }
         }
     }
@@ -159,12 +159,12 @@ impl EntryError {
         match self {
             Self::Request(error) => error.hint(),
             Self::Unavailable => {
-                "send the request again after a moment: another node takes over, or a quorum is missing"
+                "retry after a moment: a failover is in progress, or the cluster has no quorum"
             }
             Self::OutcomeUnknown(_) => "read the entry before you write it again",
             Self::Refused(why) => why.hint(),
             Self::Conflict { .. } => "read the entry and decide again",
-            Self::DomainPurged => "ask for the service's domain again, then write",
+            Self::DomainPurged => "look up the service's domain again, then repeat the write",
         }
     }
 }

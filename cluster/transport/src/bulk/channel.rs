@@ -115,7 +115,7 @@ impl Channel {
         let taken = Arc::clone(room).acquire_many_owned(kibibytes).await;
         taken
             .map(Some)
-            .map_err(|_| Fault::Lost("this node stops".to_owned()))
+            .map_err(|_| Fault::Lost("this node is stopping".to_owned()))
     }
 
     /// The last frame's memory is used again for the next, once the payload is dropped: fresh memory costs as much as

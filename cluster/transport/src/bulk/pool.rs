@@ -127,7 +127,7 @@ impl Pool {
             reason,
         };
         if shared.is_stopping() {
-            return Err(unreachable("this node stops".to_owned()));
+            return Err(unreachable("this node is stopping".to_owned()));
         }
         if self.node == shared.me() {
             return Err(unreachable("that is this node itself".to_owned()));
@@ -156,7 +156,7 @@ impl Pool {
             }
             Err(reason) => {
                 shared.meters.handshake_failed("lane_dial");
-                tracing::debug!(peer = %self.node, reason, "a node is not reached");
+                tracing::debug!(peer = %self.node, reason, "a node is unreachable");
                 let mut slot = self.slot.lock();
                 slot.backoff.failed(&shared.clock, reason.clone());
                 drop(slot);
@@ -298,7 +298,7 @@ impl Exchange {
             }
             kind => {
                 let reason = format!(
-                    "an answer to request {} was due, not this to {} of node {}",
+                    "expected the response to request {}, but got one to request {} from node {}",
                     self.request, envelope.request, envelope.node
                 );
                 self.shared.meters.frame_refused("wire_header");
@@ -329,7 +329,7 @@ async fn reach(
     meant: NodeId,
 ) -> Result<Channel, String> {
     let (io, shown) = io::connect(&shared.security, address, &shared.limits).await?;
-    let instead = |node: NodeId| format!("node {node} is there instead");
+    let instead = |node: NodeId| format!("node {node} answered instead");
     if let Some(node) = shown
         && node != meant
     {

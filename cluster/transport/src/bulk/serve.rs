@@ -113,7 +113,7 @@ pub(super) async fn accept(
         let (socket, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "the system refuses connections of peers");
+                tracing::warn!(%error, "failed to accept a peer connection");
                 sleep(REFUSED_PAUSE).await;
                 continue;
             }
@@ -145,7 +145,7 @@ async fn admit(
         Ok(Ok(met)) => met,
         Ok(Err((code, reason))) => {
             shared.meters.handshake_failed(code);
-            tracing::debug!(code, reason, "a connection was not made");
+            tracing::debug!(code, reason, "an incoming connection failed");
             return;
         }
         Err(_) => return shared.meters.handshake_failed("lane_handshake_slow"),

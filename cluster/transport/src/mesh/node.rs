@@ -112,7 +112,7 @@ async fn open(shared: Arc<Shared>, mesh: ActorRef<MeshMsg>, peer: NodeId) {
                 carried.await;
             }
         }
-        Err(error) => tracing::debug!(%peer, %error, "no session with a node"),
+        Err(error) => tracing::debug!(%peer, %error, "failed to open a mesh session with a node"),
     }
 }
 
@@ -181,7 +181,7 @@ impl Actor for MeshActor {
         match message {
             MeshMsg::Look => self.look(&myself, state),
             MeshMsg::Accepted { peer, io } => {
-                tracing::debug!(%peer, "a session begins");
+                tracing::debug!(%peer, "accepted a mesh session");
                 state
                     .server
                     .cast(NodeServerMessage::ConnectionOpenedExternal {
@@ -224,7 +224,7 @@ impl Actor for MeshActor {
     ) -> Result<(), ActorProcessingErr> {
         match event {
             SupervisionEvent::ActorFailed(_, error) => Err(error),
-            SupervisionEvent::ActorTerminated(..) => Err("a part of the mesh ended".into()),
+            SupervisionEvent::ActorTerminated(..) => Err("a mesh actor terminated".into()),
             _ => Ok(()),
         }
     }
@@ -259,7 +259,10 @@ impl Events {
 impl NodeEventSubscription for Events {
     fn node_session_opened(&self, session: NodeServerSessionInformation) {
         if labelled(&session.peer_addr).is_none() {
-            tracing::warn!(from = session.peer_addr, "a session of a stranger is ended");
+            tracing::warn!(
+                from = session.peer_addr,
+                "closing a mesh session from an unauthenticated peer"
+            );
             session.actor.stop(Some("no lane has proven it".to_owned()));
         }
     }

@@ -67,14 +67,14 @@ async fn pump(peer: NodeId, mut stream: Box<dyn ParcelStream>, io: DuplexStream)
                 Ok(0) | Err(_) => None,
                 Ok(_) => {
                     let sent = stream.send(parcel(bytes.split().freeze())).await;
-                    sent.inspect_err(|error| tracing::debug!(%peer, %error, "a session ends")).ok()
+                    sent.inspect_err(|error| tracing::debug!(%peer, %error, "a mesh session ended")).ok()
                 }
             },
             received = stream.receive() => match received {
                 Ok(Some(parcel)) => to_session.write_all(&parcel.payload).await.ok(),
                 Ok(None) => None,
                 Err(error) => {
-                    tracing::debug!(%peer, %error, "a session ends");
+                    tracing::debug!(%peer, %error, "a mesh session ended");
                     None
                 }
             },

@@ -189,6 +189,6 @@ async fn stream(
     let taken = AssertUnwindSafe(async { shared.responder.stream(node, first, stream).await });
     if taken.catch_unwind().await.is_err() {
         shared.meters.answer_failed("lane_panic");
-        tracing::error!(peer = %node, "a stream of a peer made its responder panic");
+        tracing::error!(peer = %node, "the handler of a peer's stream panicked");
     }
 }

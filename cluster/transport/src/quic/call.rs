@@ -135,7 +135,9 @@ async fn take_answer(
             peer: node,
             error: WireError::Header {
                 kind,
-                reason: format!("an answer to request {request} was due, not this of {answered}"),
+                reason: format!(
+                    "expected the response to request {request}, but got one to request {answered}"
+                ),
             },
         }),
     }

@@ -35,7 +35,7 @@ pub(super) fn reason(error: &ConnectionError) -> String {
                 .collect();
             format!("closed by the peer: {words} (code {})", closed.error_code)
         }
-        ConnectionError::TimedOut => "no sign of life".to_owned(),
+        ConnectionError::TimedOut => "the connection timed out".to_owned(),
         ConnectionError::LocallyClosed => "closed by this node".to_owned(),
         other => other.to_string(),
     }

@@ -94,7 +94,7 @@ fn socket(bind: SocketAddr, buffer_bytes: usize) -> std::io::Result<UdpSocket> {
         tracing::info!(
             wanted_bytes = buffer_bytes,
             given_bytes = socket.recv_buffer_size()?,
-            "the system gives smaller socket buffers; raise net.core.rmem_max and net.core.wmem_max"
+            "the socket buffers are smaller than requested; raise net.core.rmem_max and net.core.wmem_max"
         );
     }
     socket.bind(&bind.into())?;

@@ -195,7 +195,7 @@ impl Peer {
         match dialled {
             Ok((connection, hello)) => self.install(shared, connection, hello, posts, queue),
             Err(reason) => {
-                tracing::debug!(peer = %self.node, reason, "a node is not reached");
+                tracing::debug!(peer = %self.node, reason, "a node is unreachable");
                 let mut slot = self.slot.lock();
                 slot.link = Link::Idle;
                 slot.backoff.failed(&shared.clock, reason);
@@ -304,7 +304,7 @@ pub(super) async fn connected(
     };
     loop {
         if shared.is_stopping() {
-            return Err(unreachable("this node stops"));
+            return Err(unreachable("this node is stopping"));
         }
         let mut over = {
             let mut slot = peer.slot.lock();
@@ -364,7 +364,7 @@ async fn reach(
         let connection = connecting.await.map_err(|error| code::reason(&error))?;
         let node = who(&shared.identity, &connection)?;
         if meant.is_some_and(|meant| meant != node) {
-            let reason = format!("node {node} is there instead");
+            let reason = format!("node {node} answered instead");
             connection.close(code::NOT_MEANT, b"another node was meant");
             return Err(reason);
         }
@@ -389,7 +389,7 @@ pub(super) fn who(identity: &Identity, connection: &Connection) -> Result<NodeId
             .downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>()
             .ok()
     });
-    let shown = shown.ok_or_else(|| "no certificate was shown".to_owned())?;
+    let shown = shown.ok_or_else(|| "the peer presented no certificate".to_owned())?;
     identity.peer(&shown).map_err(|error| error.to_string())
 }
 
@@ -410,7 +410,7 @@ async fn greet(
     send.finish();
     let frame = FrameReader::new(recv).next().await;
     let frame = frame.map_err(|fault| fault.for_peer(node).to_string())?;
-    let frame = frame.ok_or_else(|| "the peer says nothing".to_owned())?;
+    let frame = frame.ok_or_else(|| "the peer sent no hello".to_owned())?;
     let opened = open_frame(shared, connection, node, frame);
     let (_, answer) = opened.map_err(|error| error.to_string())?;
     if answer.kind == Kind::Refusal {
@@ -439,7 +439,7 @@ pub(super) async fn introduce(
         reason: format!("{address}: {reason}"),
     };
     if shared.is_stopping() {
-        return Err(unreachable("this node stops".to_owned()));
+        return Err(unreachable("this node is stopping".to_owned()));
     }
     let reached = timeout(shared.clock.remaining(deadline), async {
         // The semaphore is never closed; if it were, one dial more does no harm.

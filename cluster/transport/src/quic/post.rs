@@ -65,7 +65,7 @@ pub(super) async fn write_all(
 ) {
     let dropped = tokio::select! {
         ended = connection.closed() => {
-            tracing::debug!(reason = code::reason(&ended), "posts end with their connection");
+            tracing::debug!(reason = code::reason(&ended), "the connection closed; its one-way message stream ends");
             0
         }
         dropped = write_queue(&shared, &connection, &mut queue) => dropped,
@@ -163,7 +163,7 @@ pub(super) async fn read_all(
                 if matches!(error, WireError::UnknownKind { .. }) {
                     continue;
                 }
-                tracing::warn!(%peer, code = error.code(), %error, "a peer's posts are no frames");
+                tracing::warn!(%peer, code = error.code(), %error, "a peer sent a malformed one-way message");
                 connection.close(code::NO_FRAME, error.to_string().as_bytes());
                 return;
             }
@@ -178,6 +178,6 @@ fn take(shared: &Shared, peer: NodeId, parcel: Parcel) {
     }));
     if taken.is_err() {
         shared.meters.answer_failed("lane_panic");
-        tracing::error!(%peer, "a message of a peer made its receiver panic");
+        tracing::error!(%peer, "the handler of a peer's one-way message panicked");
     }
 }

@@ -134,7 +134,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
     let from = incoming.remote_address();
     let refuse = |label: &'static str, reason: &str| {
         shared.meters.handshake_failed(label);
-        tracing::debug!(%from, reason, "a connection was not made");
+        tracing::debug!(%from, reason, "an incoming connection failed");
     };
     let connecting = match incoming.accept() {
         Ok(connecting) => connecting,
@@ -154,12 +154,15 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
     };
     if node == shared.me() {
         connection.close(code::NOT_MEANT, b"a node needs no lane to itself");
-        return refuse("lane_self", "this node's own certificate");
+        return refuse(
+            "lane_self",
+            "the peer presented this node's own certificate",
+        );
     }
     let places = Arc::clone(&shared.inbound.connections);
     let Ok(_place) = places.try_acquire_owned() else {
         connection.close(code::TOO_MANY, b"no room for another connection");
-        return refuse("lane_connections_full", "no room for another connection");
+        return refuse("lane_connections_full", "the connection limit is reached");
     };
     drop(handshake);
     serve(shared, connection, node).await;

@@ -44,7 +44,7 @@ impl Fault {
             Self::Wire(error) => PeerError::Protocol { peer, error },
             Self::Reset(number) => PeerError::Lost {
                 peer,
-                reason: format!("the peer gave the stream up (code {number})"),
+                reason: format!("the peer reset the stream (code {number})"),
             },
             Self::Lost(reason) => PeerError::Lost { peer, reason },
         }
@@ -117,7 +117,7 @@ impl FrameReader {
         };
         let kibibytes = u32::try_from(bytes.div_ceil(KIBIBYTE)).unwrap_or(u32::MAX);
         let held = Arc::clone(room).acquire_many_owned(kibibytes).await;
-        self.held = Some(held.map_err(|_| Fault::Lost("this node stops".to_owned()))?);
+        self.held = Some(held.map_err(|_| Fault::Lost("this node is stopping".to_owned()))?);
         Ok(())
     }
 
@@ -146,7 +146,7 @@ pub(super) fn write_reason(error: &WriteError) -> String {
     match error {
         WriteError::ConnectionLost(error) => code::reason(error),
         WriteError::Stopped(number) => {
-            format!("the peer gave the stream up (code {number})")
+            format!("the peer stopped the stream (code {number})")
         }
         other => other.to_string(),
     }
@@ -214,7 +214,7 @@ impl QuicParcels {
             }),
             Err(_) => Err(PeerError::Lost {
                 peer,
-                reason: "the peer does not read".to_owned(),
+                reason: "the peer is not reading".to_owned(),
             }),
         }
     }

@@ -281,7 +281,7 @@ async fn only_the_node_that_was_meant_is_asked() {
     one.book.0.lock().insert(id(3), vec![two.lane.local_addr()]);
     let error = one.say(id(3), Instruction::Echo, "").await.unwrap_err();
     assert!(
-        error.is_unsent() && error.to_string().contains("is there instead"),
+        error.is_unsent() && error.to_string().contains("answered instead"),
         "{error}"
     );
     let bare = Node::start(plain(4), 4, BulkLimits::default(), ANY_PORT);

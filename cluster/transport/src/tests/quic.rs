@@ -104,7 +104,7 @@ async fn another_node_at_the_address_is_not_spoken_with() {
     assert!(
         error
             .to_string()
-            .contains(&format!("node {} is there", two.id)),
+            .contains(&format!("node {} answered instead", two.id)),
         "{error}"
     );
     // The next in the book is tried.

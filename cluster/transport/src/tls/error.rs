@@ -27,7 +27,7 @@ pub enum CertsError {
         path: PathBuf,
     },
     /// Others than the owner may read or write a key.
-    #[error("the key {path} may be used by others than its owner (mode {mode:04o})")]
+    #[error("the key {path} is accessible to users other than its owner (mode {mode:04o})")]
     KeyTooOpen {
         /// The file.
         path: PathBuf,
@@ -77,7 +77,7 @@ pub enum CertsError {
         reason: String,
     },
     /// The certificate speaks of someone else than it should.
-    #[error("the certificate {path} is not that of {wanted} (it says {found})")]
+    #[error("the certificate {path} is not for {wanted} (it says {found})")]
     WrongSubject {
         /// The file.
         path: PathBuf,
@@ -120,7 +120,7 @@ impl CertsError {
             Self::Missing { .. } => {
                 "make it with `ultrakv certs init` (authority) or `ultrakv certs node` (node)"
             }
-            Self::Io { .. } => "check the path, its permissions and the room on the disk",
+            Self::Io { .. } => "check the path, its permissions and the free disk space",
             Self::Exists { .. } => "choose another folder, or overwrite it with --force",
             Self::KeyTooOpen { .. } => {
                 "chmod 600 the key, and make a new one if others may have read it"
@@ -130,11 +130,11 @@ impl CertsError {
                 "make a new certificate with `ultrakv certs node --id` and the node's own id"
             }
             Self::NotYetValid { .. } => "check the clocks of this machine and the one that made it",
-            Self::WrongKey { .. } => "copy certificate and key of one node together",
+            Self::WrongKey { .. } => "copy the certificate and the key from the same node",
             Self::WrongAuthority { .. } => {
                 "use the ca.pem of the authority that signed it, in the same cluster"
             }
-            Self::WrongSubject { .. } => "check that the file is the one for this purpose",
+            Self::WrongSubject { .. } => "check that this is the right certificate file",
             Self::Crypto { .. } => "report it with the version of this build",
         }
     }

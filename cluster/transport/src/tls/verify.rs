@@ -31,7 +31,7 @@ pub enum IdentityError {
     #[error("the peer's certificate names no member of a cluster")]
     Nobody,
     /// It is of another cluster.
-    #[error("the peer is of cluster {theirs}, this node of {ours}")]
+    #[error("the peer belongs to cluster {theirs}, but this node belongs to {ours}")]
     OtherCluster {
         /// The peer's cluster.
         theirs: ClusterName,
@@ -39,7 +39,7 @@ pub enum IdentityError {
         ours: ClusterName,
     },
     /// It is not a node's.
-    #[error("the peer's certificate is not that of a node")]
+    #[error("the peer's certificate is not a node certificate")]
     NotANode,
 }
 
