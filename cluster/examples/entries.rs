@@ -1,5 +1,6 @@
-//! How many entries one node writes and reads in a second through the cluster's handle:
-//! `cargo run -p ultrakv-cluster --example entries [clients] [shards]`. It must never be taken for a measurement of a network.
+//! Measures how many entries one node writes and reads per second through the cluster handle. No network is involved.
+//!
+//! Run it with `cargo run -p ultrakv-cluster --example entries [clients] [shards]`.
 #![expect(
     clippy::unwrap_used,
     clippy::print_stdout,

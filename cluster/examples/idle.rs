@@ -1,7 +1,7 @@
-//! What a cluster of three that is asked for nothing costs: `cargo run --release -p ultrakv-cluster --example idle [seconds]`.
+//! Measures the CPU cost of an idle three-node cluster: `cargo run --release -p ultrakv-cluster --example idle [seconds]`.
 //!
-//! Three nodes in this process, on real lanes and logs. Once every slot is where the plan has it, this process's own time is
-//! counted; doors and models, which other rooms have, are not in it.
+//! The nodes run in this process, with real transports and Raft logs. The process's CPU time is counted once every slot is placed
+//! as planned. Listeners and models belong to other crates and are not included.
 #![expect(
     clippy::unwrap_used,
     clippy::print_stdout,

@@ -1,16 +1,17 @@
-//! Blocks of many nodes: what is stored where, found wherever it is, kept in enough places.
+//! The distributed block cache: locates, reads, writes and replicates blocks across nodes.
 //!
-//! Responsible for everything that happens to a block beyond this node's own cache. It must never know how frames travel,
-//! how the directory's batches are agreed on, or who decides which node a slot is for: all three are told to it.
+//! It handles everything about a block beyond this node's own cache. The transport, the way to commit directory batches and the
+//! slot layout are passed in as traits.
 //!
 //! ```text
-//!   shards ──told──► BlockReports ──cut──► DirectoryActor ──RecordSink──► log ──► Directory on every node
-//!                                              ▲ corrections                        │ who holds it?
-//!   door ──► BlockRouter ── local cache first ─┤◄────────────────────────────────────┘
-//!                 └─ Fetcher: one flight a block, hedged ──BlockRead──► BlockService of a holder
-//!   Mover: own blocks against targets and holders ──BlockWrite──► BlockService of a target
+//!   shards ──changes──► BlockReports ──► DirectoryReporting ──RecordSink──► Raft log ──► Directory on every node
+//!                           ▲ corrections                                                     │ holders
+//!   API ──► BlockRouter ────┴─ local cache first ◄────────────────────────────────────────────┘
+//!               └─ Fetcher: one fetch per block, hedged ──BlockRead──► BlockService of a holder
+//!   BlockMover: compares own blocks with targets and holders ──BlockWrite──► BlockService of a target
 //! ```
-//! A block is never wrong: its checksum is compared where it arrives. Any doubt is a miss.
+//!
+//! A block's checksum is verified on arrival, so a corrupt block is never returned. Any doubt is a miss.
 
 mod direct;
 mod environment;

@@ -1,8 +1,6 @@
-//! The domains of the services as this node serves them: Raft's word about secrets and purges, and the arenas of this
-//! node's memory that belong to them.
+//! The services' domains on this node: maps the replicated secrets and purge generations to arenas in local memory.
 //!
-//! Responsible for which arena stands for which domain and generation, and for what a purge leaves to be freed. It must
-//! never know requests.
+//! It also determines which arenas have to be freed after a purge.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! The door to the cluster for everything above it: where keys are routed, and whom they belong to.
+//! The cluster handle: the interface through which the API layers resolve services to domains and reach blocks and entries.
 //!
-//! Callers name services and keys, never nodes: who holds what is found here. It must never know a protocol of the doors.
+//! Callers name services and keys, never nodes. The handle finds the nodes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

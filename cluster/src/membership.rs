@@ -1,8 +1,9 @@
-//! The node as a member: it makes the metadata's word true in its own parts, and tells the metadata what they are.
+//! The membership reconciler (*director*): applies committed metadata to this node, and registers the node's components through
+//! Raft.
 //!
-//! Responsible for a life's way into the cluster (start, shards, services, up) and, from then on, for what this node knows:
-//! addresses, domains and their purges, slots, who lives. Each turn compares what is with what should be, so that a lost
-//! turn is made up by the next. It must never be on the path of a request.
+//! It takes each incarnation into the cluster (start, shards, services, up), and then keeps the node's view current: addresses,
+//! domains and their purges, slots, and live members. Each pass compares actual with desired state, so the next pass makes up for
+//! a lost one. It is never on the request path.
 
 mod bootstrap;
 mod join;

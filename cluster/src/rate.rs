@@ -1,17 +1,16 @@
-//! So many requests in so much time for each client, counted once for the whole cluster.
+//! A cluster-wide rate limiter, with one token bucket per client.
 //!
 //! ```text
-//!   door ── purse (a loan is left: go on) ── owner of the client's slot: meter ── loan, or "come back in …"
-//!                                        └── owner out of reach: a share of the rate, counted here
+//!   API ── local bucket (tokens left: proceed) ── owner of the client's slot: meter ── loan, or "retry after …"
+//!                                              └── owner unreachable: a share of the rate, counted locally
 //! ```
-//! Responsible for whom to ask and what to do when nobody answers. The owner of the slot that a client's key falls into keeps its
-//! meter and lends requests to the nodes where the client asks, fewer at a time as they run out, so that little lies idle in
-//! purses. Meters are not replicated: a node that dies takes with it what its clients have used, and they begin anew.
 //!
-//! What nobody knows before it is used, such as tokens and bytes, is taken out afterwards, and is owed where it was not there. Then
-//! nothing is lent: a node goes for a second by what the owner said last, and tells him at once of what was used.
+//! The owner of the slot that a client's key maps to keeps the client's meter, and lends tokens to the nodes that the client
+//! uses. Loans shrink as the bucket empties, so that few tokens sit idle in local buckets. Meters are not replicated: when a node
+//! dies, its clients' usage starts again from zero.
 //!
-//! It must never know who a client is, nor what it asks for.
+//! Costs that are known only afterwards, such as model tokens and bytes, are charged after use and can leave a debt. Nothing is
+//! lent for them: a node relies on the owner's last response for a second, and reports usage to it at once.
 
 pub mod crowd;
 mod local_bucket;

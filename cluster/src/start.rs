@@ -1,7 +1,7 @@
-//! The way up of a node's part in its cluster: identity, lanes, consensus, tenures, entries, blocks, and the actors that
-//! look after them, in this order, each needing only those before it.
+//! Starts a node's cluster components in dependency order: identity, transports, Raft, tenures, entries, blocks, and the actors
+//! that maintain them.
 //!
-//! It decides nothing that the plan does not say. Other nodes are answered as soon as the part that answers is there.
+//! All choices come from the plan. Requests from other nodes are served as soon as their handler has started.
 
 mod check;
 pub(crate) mod control;

@@ -1,7 +1,6 @@
-//! What the jobs under way let this node send in a second: one budget for blocks and for copies of entries.
+//! The bandwidth throttle of running jobs: one budget per node, shared by block moves and entry copies.
 //!
-//! Responsible for the rate alone. What is sent is paid for by the time after it, so that nothing is too large to be sent
-//! at all. It must never know what is sent, nor to whom.
+//! A transfer is paid for by waiting after it, so that none is too large to be sent at all.
 
 use parking_lot::Mutex;
 use ultrakv_cache::Now;

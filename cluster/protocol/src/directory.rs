@@ -1,16 +1,14 @@
-//! Which shard holds which block, as every node knows it: fed by batches out of the log, asked by many threads
-//! meanwhile.
+//! The block directory: a replicated map from each block to the shards that hold it.
 //!
-//! Responsible for the records in memory, for their order, for the longest prefix of a chain, and for snapshots. It
-//! must never know how a batch came to be agreed on, nor ask a holder. It is a hint: a stale record costs a hop and is
-//! corrected.
+//! Batches from the Raft log update it while many threads read it. It keeps the records in memory and in order, finds the longest
+//! cached prefix of a chain, and makes snapshots. It is only a hint: a stale record costs one network hop and is then corrected.
 //!
-//! - One partition a slot ([`ultrakv_cache::SLOT_COUNT`] of them): the blocks of a run lie together, under one lock. A
-//!   table that grows is built by the one writer while readers read the old one, so a resize stalls nobody.
-//! - [`Directory::apply`] is the same function on every replica: what it does depends on the batches alone. Everything
-//!   else takes `&self` and waits for one partition's lock at most.
-//! - Memory is bounded by what a record costs at the worst fill of its table; past that, additions are refused and
-//!   counted, and removals go on ([`Directory::new`]).
+//! - There is one partition per slot ([`ultrakv_cache::SLOT_COUNT`] in all), so the blocks of a run are under one lock. The
+//!   single writer builds a larger table while readers use the old one, so a resize blocks no reader.
+//! - [`Directory::apply`] is deterministic: its result depends only on the batches, so all replicas agree. All other methods take
+//!   `&self` and wait for at most one partition's lock.
+//! - Memory is bounded by charging each record its size at the table's worst fill. Beyond the limit, additions are refused and
+//!   counted, and removals still apply ([`Directory::new`]).
 
 mod apply;
 mod batch;

@@ -1,9 +1,8 @@
-//! What every node knows alike: members, slots, jobs, services and their domains, tokens, quotas, pins, purges, and the
-//! directory.
+//! The metadata that Raft replicates: members, slots, jobs, services and their domains, tokens, quotas, pins, purges, and the
+//! block directory.
 //!
-//! Responsible for one pure state machine: [`State::apply`] is total and the same on every replica; whatever time or
-//! randomness a change needs was put into its [`Command`] by who proposed it. It must never know a clock, a socket, a
-//! file, or how commands came to be agreed on.
+//! It is a pure state machine: [`State::apply`] is total and deterministic. The proposer puts any time or randomness that a
+//! change needs into its [`Command`].
 
 mod access;
 mod command;

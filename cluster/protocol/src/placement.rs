@@ -1,17 +1,17 @@
-//! Which nodes are to hold which slot: from the members and the present plan to the next one.
+//! The slot planner: computes each slot's target nodes from the members and the current plan.
 //!
-//! Responsible for quotas, for moving as little as they allow, and for spreading copies over zones. Pure: the same
-//! input gives the same plan everywhere. It must never know who holds a slot at the moment, nor how one is moved.
+//! It meets the nodes' quotas, moves as little as they allow, and spreads copies over zones. It is pure: the same input gives the
+//! same plan everywhere. It looks at targets only, not at which nodes hold a slot at the moment.
 //!
-//! 1. **Owners.** Each node's quota of owned slots is its share of the capacity, by the largest remainder. Only what a
-//!    node has over its quota moves, so the number of slots that change their owner is the least there can be. First to
-//!    nodes that hold a copy already: they need no data. A rendezvous score chooses among equals.
-//! 2. **Copies.** Quotas of followed slots likewise, as far as a node and a zone can hold one copy of a slot each. Whom
-//!    a slot had stays where it may; what is missing goes to who lacks most.
-//! 3. **Balance.** A follower too many gives way to one too few, directly or along a shortest chain of others, as in a
-//!    maximum flow; each link of it moves one copy.
+//! 1. **Owners.** A node's quota of owned slots is its share of the capacity, by the largest remainder method. Only slots above a
+//!    node's quota move, so the number of owner changes is minimal. They go first to nodes that already hold a copy and so need
+//!    no data. A rendezvous score breaks ties.
+//! 2. **Copies.** Follower quotas are computed in the same way, subject to a node and a zone holding at most one copy of a slot.
+//!    Existing followers stay where they are allowed to, and missing copies go to the nodes furthest below their quotas.
+//! 3. **Balance.** A node above its follower quota passes a copy to one below, directly or along a shortest chain of other nodes,
+//!    as in a maximum flow. Each link of the chain moves one copy.
 //!
-//! A plan that is under way can be stopped ([`halted`]): the next one is then what is.
+//! A plan in progress can be stopped ([`halted`]): the current placement then becomes the next plan.
 
 mod balance;
 mod draft;

@@ -1,17 +1,16 @@
-//! What the leader sees to: who gets which slots, how far the jobs are, and which version of commands all members understand.
+//! The rebalancer (*steward*) on the leader: plans slot moves, advances jobs, and raises the cluster's command version.
 //!
-//! Responsible for one pure decision: the metadata and the time go in, commands come out, all of them compare-and-set, so
-//! that a steward of a later leadership goes on where this one stopped. Slots move by themselves once a plan is staged;
-//! nothing here waits for them. It must never know sockets, actors or clocks.
+//! It is a pure function from the metadata and the time to commands. All of them are compare-and-set, so a later leader continues
+//! where this one stopped. Once a plan is staged, the replicas move the slots themselves; nothing here waits for them.
 //!
-//! # Who has a part in the plan
-//! - A member that is up, unless its join was cancelled, it was emptied and slots were not spread since, or it is to leave.
-//! - A member that has slots by the plan and is away (down, starting again, or stepping aside for a restart without a
-//!   drain): for the grace that restarts get, then not.
-//! - Never one that is being drained.
+//! # Which members the plan includes
+//! - A member that is up, unless its join was cancelled, it was drained and there was no rebalance since, or it is due to leave.
+//! - A member that has slots in the plan and is away (down, restarting, or stepping aside for a restart without a drain), but
+//!   only during the grace period for restarts.
+//! - Never a member that is being drained.
 //!
-//! Slots are spread by themselves whenever that changes. Who cancels a rebalance stops that, until somebody asks for another
-//! job, another member comes, or copies would be missing.
+//! Slots are rebalanced automatically whenever this set changes. Cancelling a rebalance suspends that until another job is
+//! requested, another member joins, or copies would be missing.
 
 mod jobs;
 #[cfg(test)]

@@ -1,20 +1,20 @@
-//! Entries of one slot on several nodes: each acknowledged write lies with every member in sync.
+//! Primary-backup replication of one slot's entries. Every acknowledged write is held by every in-sync replica.
 //!
-//! Pure machines after PacificA (Lin, Yang, Zhang, Zhou, "PacificA: Replication in Log-Based Distributed Storage
-//! Systems", 2008): the owner numbers writes, all members in sync prepare them, then they are committed, answered and
-//! visible. Who is owner and who in sync is Raft's word alone, at an epoch that grows with every change; the machines
-//! only ask for changes.
+//! The pure state machines follow PacificA (Lin, Yang, Zhang, Zhou, "PacificA: Replication in Log-Based Distributed Storage
+//! Systems", 2008). The owner numbers writes and all in-sync replicas prepare them; only then are they committed, acknowledged
+//! and visible. Raft alone decides the owner and the in-sync set, at an epoch that increases with every change. Replicas only
+//! propose changes.
 //!
-//! One [`Replica`] per slot and life of a shard. It is synchronous: an [`Event`], the time, a [`Store`] and a
-//! [`Tenure`] go in, [`Effect`]s come out. It must never know sockets, actors, clocks or how Raft works.
+//! There is one [`Replica`] per slot and shard incarnation. It is synchronous and does no I/O: it takes an [`Event`], the time, a
+//! [`Store`] and a [`Tenure`], and produces [`Effect`]s.
 //!
 //! # Invariants
 //! 1. *committed ≤ prepared* on every replica, and a follower's *committed* never passes its owner's.
-//! 2. What is committed under an epoch is in the list of every member in sync of that epoch, at the same place.
-//! 3. A replica's store is the result of the writes up to its *committed*, and of nothing else (but a joining one's).
-//! 4. A replica acknowledges under epoch E only once its list is the one of E's owner ([`Message::Sync`]).
-//! 5. Two writes never get the same [`Version`]: one owner per epoch, one number per write, and a restarted shard is
-//!    another member, so it never owns at an epoch of its former life.
+//! 2. A write committed in an epoch is in the list of every in-sync replica of that epoch, at the same position.
+//! 3. Except while it is joining, a replica's store is the result of exactly the writes up to its *committed*.
+//! 4. A replica acknowledges in epoch E only once its list equals that of E's owner ([`Message::Sync`]).
+//! 5. No two writes get the same [`Version`]: an epoch has one owner and a write has one number. A restarted shard is a different
+//!    member, so it never owns a slot at an epoch of its previous incarnation.
 
 mod blob;
 mod capacity;

@@ -1,42 +1,39 @@
-//! Tenures: until when a node may serve as owner without asking anybody.
+//! Tenures: time-limited leases that let a node serve as a slot owner without contacting other nodes.
 //!
-//! A node asks the Raft leader for a tenure and counts it from the moment it *sent* the question; the leader answers
-//! only after a majority of voters has confirmed its leadership *after* the question came. Two pure machines:
-//! [`Grantor`] on the leader, [`Holder`] on every node. They must never know entries, sockets, clocks or how leadership
-//! is confirmed.
+//! A node requests a tenure from the Raft leader and counts it from the moment it *sent* the request. The leader responds only
+//! after a majority of voters has confirmed its leadership *after* the request arrived. There are two pure state machines:
+//! [`Grantor`] on the leader and [`Holder`] on every node.
 //!
 //! # Units
-//! Times are microseconds of each machine's own CLOCK_BOOTTIME, which goes on while a machine sleeps.
+//! Times are microseconds of each machine's own CLOCK_BOOTTIME, which keeps running while the machine is suspended.
 //!
 //! # Why a tenure never outlives its leader's term
-//! Let a round begin at *t0* (leader's clock), let the longest election timeout be *T*, and the tenure D = 0.9 T.
-//! 1. The round's confirmation is a heartbeat that a majority of voters answered after *t0*. A voter that has heard its
-//!    leader refuses its vote for *T* from then on, also when it restarts in between; the leader itself, which hears no
-//!    heartbeat, gives no vote before *t0* + *T*. Any other majority shares a voter with this one. So nobody else is
-//!    elected before *t0* + *T*.
-//! 2. A holder's question was sent before it arrived, and it arrived before *t0*: its tenure ends at *sent* + D by its
-//!    own clock, which is before *t0* + *T* even if its clock is a tenth slower than the voters'. That is what the 0.9
-//!    is for. For the same reason the leader that granted it calls it over at *t0* + *T* by its own clock, not at *t0*
-//!    + D.
-//! 3. So when a new leader exists, every tenure of former leaders is over. It says nothing of a node that it granted
-//!    nothing for another *T*, so that the node can find it; and for its own grants it waits until *t0* + *T* has passed
-//!    by its own clock. A leader that restarts and leads on in its old term knows nothing of what it granted: that time
-//!    covers it, too.
+//! Let a round begin at *t0* (leader's clock), let the longest election timeout be *T*, and let the tenure be D = 0.9 T.
 //!
-//! # Why a node that is declared down holds no tenure when that takes effect
-//! - The leader that proposes it bars the node first ([`Grantor::declare_down`]): no question of it is answered before
-//!   that is decided and applied, not even one in a round under way. The proposal compares with when the node's state
-//!   was last changed, so once the node is up again no former proposal fells it.
-//! - A later leader may inherit the proposal in its log. Its first round is confirmed only when everything in its log
-//!   is committed *and applied*; it grants only to who is alive in that state. openraft's `ensure_linearizable` waits for
-//!   that when a leader was elected, but not when it restarts and leads on: `Consensus` has an item of its
-//!   own applied first.
+//! 1. A round is confirmed by a heartbeat that a majority of voters answered after *t0*. A voter that has heard from its leader
+//!    refuses to vote for the next *T*, even if it restarts meanwhile. The leader itself receives no heartbeat, but does not vote
+//!    before *t0* + *T*. Any other majority shares a voter with this one, so no other leader is elected before *t0* + *T*.
+//! 2. A holder's request was sent before it arrived, and it arrived before *t0*. Its tenure ends at *sent* + D on its own clock,
+//!    which is before *t0* + *T* even if that clock is a tenth slower than the voters' clocks. That is the reason for the factor
+//!    0.9. For the same reason, the granting leader treats the tenure as expired at *t0* + *T* on its own clock, not at *t0* + D.
+//! 3. So by the time a new leader exists, all tenures from earlier leaders have expired. The new leader waits another *T* before
+//!    it declares a node down to which it has granted nothing, so that the node can find it. For its own grants, it waits until
+//!    its clock has passed *t0* + *T*. A leader that restarts and continues in its old term does not remember its grants; the
+//!    same wait covers that case.
 //!
-//! # Why a node that comes up again serves nothing of what it lost while it was down
-//! While it was down its slots may have gone to others, and it may not have heard of that yet: it would believe itself
-//! their owner, with a tenure. So a question tells up to where the node's replicas have heard the log, and is granted only
-//! if that includes the last change of the node's own membership. While it is up only it itself gives its slots away. What is heard
-//! reaches a replica with its shard's next turn; a turn that is under way serves nothing of which its node knows more by then.
+//! # Why a node holds no tenure when it is declared down
+//! - The proposing leader first bars the node ([`Grantor::declare_down`]): none of its requests is granted until the proposal is
+//!   decided and applied, not even in a round in progress. The proposal is a compare-and-set on the last change of the node's
+//!   state, so an old proposal cannot mark the node down once it is up again.
+//! - A later leader may inherit the proposal in its log. Its first round is confirmed only when its whole log is committed *and
+//!   applied*, and it grants only to nodes that are alive in that state. openraft's `ensure_linearizable` waits for that after an
+//!   election, but not when a leader restarts and continues, so `Consensus` first has a log entry of its own applied.
+//!
+//! # Why a returning node never serves slots that it lost while it was down
+//! Its slots may have moved to other nodes without its knowledge, and with a tenure it would act as their owner. A request
+//! therefore states up to which log index the node's replicas have been updated, and is granted only if that includes the last
+//! change of the node's own membership. While a node is up, only the node itself gives its slots away. An update reaches a
+//! replica at its shard's next step, and a step in progress does not serve a slot for which the node already has newer state.
 
 mod grantor;
 mod holder;

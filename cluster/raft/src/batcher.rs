@@ -1,7 +1,7 @@
-//! Group commit on the leader: what was proposed meanwhile shares one log item.
+//! Group commit on the leader: commands that are proposed at about the same time share one log entry.
 //!
-//! Responsible for a bounded queue, for control commands before directory records, and for never saying "not done" of
-//! what may still be done. It must never know what a command does.
+//! The queue is bounded, and control commands go before directory records. A command that may still be applied is never reported
+//! as not applied.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

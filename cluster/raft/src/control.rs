@@ -1,4 +1,4 @@
-//! Why the cluster's metadata could not be changed or read. It must never know how leaders are found.
+//! Errors from reading or changing the cluster's metadata.
 
 use serde::{Deserialize, Serialize};
 use ultrakv_wire::NodeId;

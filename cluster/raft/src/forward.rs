@@ -1,8 +1,7 @@
-//! Questions for the leader, from any node: commands to agree on, a point to read at, a join; and one for any node, from who is to
-//! found a cluster.
+//! Forwards proposals, linearizable reads and joins from any node to the leader. A founding node also uses it to ask any other
+//! node whether that is in a cluster.
 //!
-//! Responsible for finding the leader again while time is left, and for sending nothing twice that may have been done.
-//! It must never know how commands are agreed on.
+//! It looks for the leader again until the deadline, and never resends a request that may have been applied.
 
 use std::time::Duration;
 

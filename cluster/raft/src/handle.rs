@@ -1,7 +1,6 @@
-//! The running consensus of one node: one handle that everything else uses.
+//! The handle to a node's running Raft instance, through which all other code uses it.
 //!
-//! Responsible for starting, for the loops around the library and for the end of all of it. It must never know what
-//! commands do.
+//! It starts and stops openraft and the background loops around it.
 
 use std::collections::BTreeSet;
 use std::io;

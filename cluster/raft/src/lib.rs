@@ -1,8 +1,7 @@
-//! Agreement between nodes: the log, the votes, the snapshots, the machine that all of them feed, and the one handle
-//! through which everything else changes and reads what was agreed on.
+//! Raft consensus, built on openraft: the log, votes, snapshots, and one handle to change and read the replicated state.
 //!
-//! Responsible for keeping what was agreed on disk, for finding a leader, and for handing what was agreed on to a
-//! [`machine::Machine`] in order. It must never know a socket, nor what a command does.
+//! This crate persists the log, elects a leader, and applies committed entries in order to a [`machine::Machine`]. It opens no
+//! sockets itself, and the meaning of commands is defined in the protocol crate.
 
 mod batcher;
 mod control;

@@ -1,7 +1,6 @@
-//! The log and the votes on disk: nothing is acknowledged before it was flushed.
+//! Durable storage of the Raft log and vote: keys, checksums, the layout version and the writer thread.
 //!
-//! Responsible for keys, checksums, the store's version and the thread that writes. It must never know what is in a
-//! log item.
+//! Nothing is acknowledged before it is flushed.
 
 mod disk;
 mod error;

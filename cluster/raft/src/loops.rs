@@ -1,4 +1,4 @@
-//! Loops that belong to a handle: started again when they panic, ended with it. It must never know what they do.
+//! Background loops that belong to a handle: restarted when they panic, and stopped with the handle.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;

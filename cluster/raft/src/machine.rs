@@ -1,8 +1,6 @@
-//! Between consensus and the machine that it feeds: applies what is committed, freezes it into snapshots, and brings it
-//! back from the last one.
+//! The adapter between openraft and the state machine: applies committed entries, builds snapshots, and restores the latest one.
 //!
-//! The state lives in memory only: a start loads the snapshot and replays the log after it. This module must never know
-//! what a command means.
+//! The state is kept in memory only. At startup, the snapshot is loaded and the log after it is replayed.
 
 use std::fs;
 use std::io;

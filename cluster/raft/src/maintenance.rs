@@ -1,6 +1,6 @@
-//! The loops around the library: who watches that a majority answers, who votes, and when the log is cut.
+//! Background loops around openraft: the quorum watchdog, voter changes and log compaction.
 //!
-//! Responsible for doing what the pure parts decide. It must never decide anything itself.
+//! They carry out what the pure state machines decide.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

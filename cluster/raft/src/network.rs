@@ -1,7 +1,7 @@
-//! The side of consensus that speaks to other members. Making a client connects to nobody.
+//! The client side of Raft RPCs. Creating a client opens no connection.
 //!
-//! Responsible for one message's time and size, for the one stream of a snapshot, and for silence while this member
-//! must be silent. It must never know a socket.
+//! It limits each message's duration and size, sends a snapshot on one stream, and sends nothing while this member has to be
+//! silent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

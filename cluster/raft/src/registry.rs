@@ -1,7 +1,4 @@
-//! The metadata as the machine that consensus feeds, and its published view.
-//!
-//! Responsible for entries as bytes on one side and views for readers on the other. It must never know how entries
-//! came to be agreed on.
+//! The metadata as a Raft state machine: decodes and applies log entries, and publishes views for readers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

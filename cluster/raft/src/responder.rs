@@ -1,7 +1,7 @@
-//! The side of consensus that other members speak to.
+//! The server side of Raft RPCs.
 //!
-//! Responsible for whom it listens to: the member that a message is for must be this one, and whoever leads or stands
-//! must be the node that its certificate names. It must never know how parcels travel.
+//! It accepts a message only if it is addressed to this member, and if the leader or candidate in it is the node that the
+//! sender's certificate names.
 
 use std::cmp::Ordering;
 use std::path::PathBuf;

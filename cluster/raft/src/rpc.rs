@@ -1,7 +1,6 @@
-//! What members say to each other, as headers and payloads of parcels.
+//! The encoding of Raft RPCs as message headers and payloads. Batches are sent as payload.
 //!
-//! Responsible for a form that names the member it is for, so that a node whose disk was lost never answers for it. The
-//! bytes of batches travel as payload. It must never know how parcels travel.
+//! A message names the member that it is for, so that a node that lost its disk never responds as its former self.
 
 use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;

@@ -1,6 +1,6 @@
-//! Snapshots as files: a header, chunks with checksums, an end mark; written aside, flushed, then renamed.
+//! Snapshot files: a header, checksummed chunks and an end marker.
 //!
-//! Responsible for never showing half a snapshot as a whole one. It must never know what is in a chunk.
+//! A snapshot is written to a temporary file, flushed and then renamed, so a partial one is never taken for complete.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};

@@ -1,4 +1,4 @@
-//! What operators see of consensus on one node. It must never decide anything.
+//! One node's Raft status, as reported to operators.
 
 use openraft::ServerState;
 use ultrakv_wire::NodeId;

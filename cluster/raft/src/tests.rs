@@ -1,4 +1,4 @@
-//! Storage against the library's own conformance suite, and what the suite does not ask.
+//! Tests of the storage with openraft's conformance suite, and of cases that the suite does not cover.
 
 mod cluster;
 mod faults;

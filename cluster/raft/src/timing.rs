@@ -1,4 +1,4 @@
-//! How long consensus waits for what. It must never read a clock.
+//! Raft's timeouts and intervals.
 
 use std::time::Duration;
 

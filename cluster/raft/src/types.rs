@@ -1,7 +1,6 @@
-//! The types that consensus is instantiated with: ids, addresses, batches of commands and their outcomes.
+//! The types that openraft is instantiated with: ids, addresses, command batches and their outcomes.
 //!
-//! Commands and outcomes are opaque bytes, so that a toy machine tests what the real one runs on. This module must
-//! never know what is in them.
+//! Commands and outcomes are opaque bytes, so that tests can use a toy state machine on the same code as the real one.
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -1,14 +1,12 @@
-//! Who votes: one change at a time towards as many voters as help.
-//!
-//! One pure decision from what the leader sees. It must never know how a change is made, nor a clock.
+//! Chooses the Raft voters: a pure function from the leader's view to the next single membership change.
 //!
 //! # How many
-//! The largest odd number up to five of which the cluster has members: 1 of one or two, 3 of three or four, else 5. An
-//! even number tolerates no more losses than the odd one below it, and stops for more reasons. With two members one
-//! votes: were there two, the loss of either would stop changes; so only the loss of one of them does. The other follows
-//! as a learner.
+//! The number of voters is the largest odd number, up to five, that the cluster has members for: 1 with one or two members, 3
+//! with three or four, otherwise 5. An even number tolerates no more failures than the odd number below it, and has more ways to
+//! fail. With two members, only one votes and the other is a learner: with two voters, losing either member would stop all
+//! changes.
 //!
-//! Voters are added in pairs where one alone would make the number even. A joint configuration takes both at once.
+//! Voters are added in pairs when adding one would make the number even. A joint configuration adds both at once.
 
 use std::collections::BTreeSet;
 

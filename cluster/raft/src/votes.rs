@@ -1,9 +1,10 @@
-//! When this member gives no vote although consensus would: one pure machine. It must never know a clock.
+//! A pure state machine that refuses votes that Raft itself would grant. Refusing a vote is always safe. There are two cases:
 //!
-//! - Until an instant to which it is bound: what a former life of it, or a round of tenures that it led, may rest on.
-//! - To a candidate that got its vote several times and never led. The library draws a member's time to stand once a
-//!   life and has no pre-vote, so a candidate that cannot win, because it reaches nobody else, would stand again and
-//!   again before anybody who can, whose time begins anew with each vote it gives. Refusing a vote is always safe.
+//! - Before an instant until which this member has promised not to vote. Tenures may depend on that promise, from its previous
+//!   incarnation or from a round that it led.
+//! - For a candidate that got this member's vote several times and never became leader. openraft draws a member's election
+//!   timeout once per start and has no pre-vote. A candidate that cannot win, because it reaches no other node, would otherwise
+//!   keep starting elections ahead of one that can win, whose timer is reset by every vote that it grants.
 
 use std::collections::BTreeMap;
 

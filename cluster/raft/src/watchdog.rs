@@ -1,9 +1,8 @@
-//! A leader that no majority answers must fall silent, or it keeps those who hear it from electing another one.
+//! The quorum watchdog: a pure state machine that silences a leader that has lost its majority, so that another can be elected.
 //!
-//! In openraft 0.9 (issue 2080) a follower that hears a leader refuses its vote, also when that leader hears nobody. One
-//! pure machine: it must never know how a leader is silenced.
+//! In openraft 0.9 (issue 2080), a follower that hears a leader refuses to vote, even if that leader receives no responses.
 //!
-//! A silent leader tries again after a while: when its majority was only away, nobody else can lead either.
+//! A silenced leader tries again after a while, because if its majority was only temporarily away, no other node can lead either.
 
 /// This member's Raft state, as the watchdog's input.
 #[derive(Clone, Copy, Debug)]

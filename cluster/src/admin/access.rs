@@ -1,9 +1,9 @@
-//! Tokens and quotas of the replicated metadata, as doors look them up and operators change them.
+//! Lookups and changes of the tokens and quotas in the replicated metadata.
 //!
-//! Responsible for changes that hold on every node when they are answered, and for look-ups that never trust metadata past
-//! their lease. It must never know a token itself, nor enforce a limit.
+//! A change is in effect on every node when it is acknowledged, and a token lookup never trusts metadata older than its lease.
+//! Only token digests are handled here, and limits are enforced elsewhere.
 //!
-//! A cluster of one without a data folder keeps them in memory, as it does all its metadata: they end with the process.
+//! A single-node cluster without a data folder keeps tokens and quotas in memory, like all its metadata, and loses them on exit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! What operators see and change of a cluster: where its slots are, the jobs that move them, who joins and who goes.
+//! Cluster operations: the slot layout, the jobs that move slots, and joining and removing nodes.
 //!
-//! Responsible for the vocabulary of these operations and for asking the metadata for them: who carries them out finds them
-//! there. It must never know a protocol, nor move anything itself.
+//! This module defines the operations and records them in the metadata. The rebalancer and the nodes carry them out.
 
 mod error;
 

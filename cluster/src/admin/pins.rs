@@ -1,8 +1,8 @@
-//! Hard pins: named blocks that an operator keeps. They are records that all nodes know, so that a holder that comes later, or
-//! comes back, keeps them too.
+//! Hard pins: blocks that an operator protects from eviction. Pins are replicated, so they also apply to new and returning
+//! holders.
 //!
-//! Responsible for the records and for pinning at the present holders; who gets a block afterwards pins it by itself, from what
-//! the metadata say. It must never know a name, nor who may pin.
+//! This module records pins and applies them at the current holders. A node that gets a block later pins it by itself, from the
+//! metadata.
 
 use ultrakv_actors::clock::{Deadline, UnixMs};
 use ultrakv_actors::{Domain, RequestError};

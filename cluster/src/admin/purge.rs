@@ -1,7 +1,7 @@
-//! A purge as its caller sees it: ordered through Raft, and answered when no node can serve what was purged.
+//! The caller's side of a purge: commits it through Raft, and returns once no node can serve the purged data.
 //!
-//! A node that is cut off may hold the old generation, and goes on serving blocks without a majority, as it should. So a
-//! purge waits for it, or for its end, and says for whom: it is never answered while anybody may serve what was purged.
+//! A partitioned node may still hold the old generation, and by design keeps serving blocks without a majority. A purge therefore
+//! waits until that node confirms, restarts or is forgotten, and names the nodes that it is waiting for.
 
 use ultrakv_actors::RequestError;
 use ultrakv_actors::clock::Deadline;

@@ -1,11 +1,11 @@
-//! What services may use of the cache, made true on this node, and what they use.
+//! Applies the services' cache quotas to this node, and reports their usage.
 //!
-//! Responsible for which quota and which order of eviction hold: the cluster's word where it has one for a service, else the node's settings. It must never decide
-//! who gives way; shards do.
+//! A service's quota and eviction order come from the cluster's metadata if they are set there, and otherwise from the node's
+//! settings. The shards decide what to evict.
 //!
-//! A quota is for the whole cluster. Every node holds its part of it, and every shard its part of that, since the runs of a service's
-//! chains are spread over all of them: together they never hold more than the quota, and a service with few chains may not reach it.
-//! A quota whose parts are smaller than a block keeps no block.
+//! A quota covers the whole cluster. Since a service's runs are spread over all shards, each node gets a part of the quota and
+//! each shard a part of that. The total never exceeds the quota, but a service with few chains may not reach it. If a shard's
+//! part is smaller than a block, no block is kept.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
-//! What each node says of itself at this moment, gathered over the mesh from whichever node is asked.
+//! Live node reports, which any node can gather from all others over the mesh.
 //!
-//! Responsible for the figures that only the node itself knows: the metadata tell the rest. It must never wait for a shard.
+//! A report has the statistics that only the node itself knows; the rest is in the metadata. Building one never waits for a
+//! shard.
 
 use std::sync::Arc;
 

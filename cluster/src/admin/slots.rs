@@ -1,5 +1,4 @@
-//! Which node holds which slot, as it is told to operators; and the version of a slot's record. It must never know what lies
-//! in a slot.
+//! The slot map as reported to operators, and the version of a slot's record.
 
 use serde::Serialize;
 use ultrakv_cache::SLOT_COUNT;

@@ -1,6 +1,6 @@
-//! What operators are told about the cluster, as this node sees it.
+//! The cluster's status and this node's readiness, as this node sees them.
 //!
-//! Plain values; it must never hold a secret.
+//! These are plain values for operators and must not contain secrets.
 
 use serde::Serialize;
 use ultrakv_actors::clock::UnixMs;

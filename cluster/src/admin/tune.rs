@@ -1,8 +1,7 @@
-//! What operators change of a cache that is in use: how a service's blocks are stored, on every node; and this node's limits and
-//! order of eviction.
+//! Tuning a running cache: how a service's blocks are stored on all nodes, and this node's limits and eviction order.
 //!
-//! The first is the cluster's word and outlives every process, the others are this process's own. It must never know what
-//! a strategy does.
+//! A service's storage strategy is replicated metadata and survives restarts. The node's limits and eviction order last only as
+//! long as the process.
 
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BudgetError, Domain, Encoding, RequestError};

@@ -1,5 +1,7 @@
-//! The block path for clients that go straight to the holders: where blocks are, reads from leased pages, writes into reserved
-//! pages. Blocks that are elsewhere, or that need a codec, take the same relayed path as all others.
+//! The block path for clients that connect directly to the holders: block locations, reads from leased pages and writes into
+//! reserved pages.
+//!
+//! Blocks that are on another node, or that need a codec, take the normal relayed path.
 
 use serde::Serialize;
 use ultrakv_actors::clock::Deadline;

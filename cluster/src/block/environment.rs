@@ -1,5 +1,5 @@
-//! What this module is told by the rest of the cluster: where blocks belong, whose they are, and how records are agreed
-//! on. It must never know how any of it came about.
+//! The interfaces that the block code needs from the rest of the cluster: slot placement, the arenas of domains, and committing
+//! directory records.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! What the shards of this node told, on its way to the directory: one reporter a life of a shard, bounded, never in the
-//! shard's way. It must never know how batches are agreed on.
+//! Buffers the changes of this node's shards for the directory, with one bounded reporter per shard incarnation. It never blocks
+//! a shard.
 //!
-//! Sections of one life must reach the directory in their order, and a batch may be lost or agreed on twice. So each life
-//! has one batch on its way at a time, kept until its outcome is known and sent again as it was if that stays unknown;
-//! batches of different lives go side by side.
+//! An incarnation's report sections must reach the directory in order, but a batch can be lost or committed twice. Each
+//! incarnation therefore has one batch in flight at a time. The batch is kept until its outcome is known, and is resent unchanged
+//! if the outcome stays unknown. Batches of different incarnations proceed in parallel.
 
 use std::collections::BTreeMap;
 use std::fmt;

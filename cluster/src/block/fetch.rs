@@ -1,8 +1,8 @@
-//! Blocks from other nodes: one flight a block however many want it, frames for many blocks, a second holder asked when
-//! the first is slow, and every byte checked where it arrives. It must never decide which blocks are wanted.
+//! Fetches blocks from other nodes. Concurrent reads of a block share one fetch (single flight), one frame carries many blocks, a
+//! slow request is hedged to a second holder, and all bytes are verified on arrival.
 //!
-//! A flight goes on when its callers leave, until it lands or its first caller's deadline: bounded, and the next one finds
-//! the block sooner.
+//! A fetch continues after its callers have gone, until it completes or its first caller's deadline passes. It is thus bounded,
+//! and the next caller gets the block sooner.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

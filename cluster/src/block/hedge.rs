@@ -1,4 +1,4 @@
-//! How long holders take to answer, and from when on another one is asked too. It must never know who answered.
+//! Tracks the holders' response times, to choose the delay after which a read is hedged to another holder.
 
 use std::time::Duration;
 

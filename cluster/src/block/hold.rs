@@ -1,5 +1,6 @@
-//! Pins, removal and leases of blocks wherever they are: each holder is asked once. It must never claim that a block is
-//! gone, or stays, where a holder did not answer.
+//! Pins, removes and leases blocks on all their holders, with one request per holder.
+//!
+//! It never reports a block as removed or held if a holder did not respond.
 
 use std::collections::BTreeMap;
 

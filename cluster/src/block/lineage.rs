@@ -1,7 +1,7 @@
-//! The order in which blocks are copied: parents before their children, since only so does the other side link them. It must never know
-//! where they go.
+//! Orders blocks for copying with parents before children, because the receiver links them only in that order.
 //!
-//! A shard lists blocks by their numbers, which are used again: a child may be on an earlier page than its parent.
+//! A shard lists its blocks by number, and numbers are reused, so a child can be on an earlier page of the listing than its
+//! parent.
 
 use std::collections::{BTreeMap, BTreeSet};
 

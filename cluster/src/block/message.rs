@@ -1,5 +1,6 @@
-//! What nodes ask one another about blocks, and its bytes: names, headers and outcomes packed, block bytes in the payload.
-//! Reading is total: hostile bytes are an error. It must never know where a block lies.
+//! The block requests and responses between nodes. Keys, block headers and outcomes are packed, and block bytes are the payload.
+//!
+//! Decoding is total: malformed input gives an error, never a panic.
 
 use std::fmt;
 

@@ -1,16 +1,16 @@
-//! Repair, moves and drains: this node's own blocks, one page after the other, against where they should be and who the
-//! directory says holds them. It must never drop a block, nor decide where one belongs.
+//! The block mover: moves, repairs and drains this node's blocks. Page by page, it compares them with their target nodes and with
+//! the holders in the directory. It only copies blocks and never drops one.
 //!
-//! Each node looks after what it holds itself, since only a holder has whole keys and bytes; the directory tells whether
-//! somebody else holds a block too, and of several holders the first by target and id is the one that copies. So nothing is
-//! remembered: a mover that begins again finds what is left to do, wherever it was stopped.
+//! Each node handles the blocks that it holds, since only a holder has their full keys and bytes. If the directory lists several
+//! holders, the first by target order and id makes the copy. No progress is stored: a restarted mover finds the remaining work,
+//! wherever it was stopped.
 //!
-//! - **Moves**: when the first target of a block's slot does not hold it, it gets a copy. The old one stays until it is evicted.
-//!   While that target is away nobody takes its place, until it is lost.
-//! - **Repair**: when fewer living nodes hold a block than copies are wanted, further targets get one. A node that is down
-//!   counts as a holder until it has been so for a while, since most come back. Every block counts, not only hot ones: a
-//!   copy is a promise, and which of them will be asked for nobody knows. With one copy wanted there is nothing to repair.
-//! - **Drain**: every block must be held by another node that stays.
+//! - **Moves**: if the first target of a block's slot lacks the block, it gets a copy. The old copy stays until it is evicted.
+//!   While that target is away, no other node replaces it, until it counts as lost.
+//! - **Repair**: if a block has fewer live holders than the configured copies, further targets get one. A node that is down
+//!   counts as a holder for a while, since most come back. All blocks are repaired, not only hot ones, because the copy count is
+//!   a guarantee and future reads are unknown. With one copy configured, there is nothing to repair.
+//! - **Drain**: every block must be held by another node that stays in the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

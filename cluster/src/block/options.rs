@@ -1,4 +1,4 @@
-//! The limits and times of this module, with the reasons for their defaults. It must never know where they are set.
+//! The limits and timeouts of the block code, with the reasons for their defaults.
 
 /// When a write is answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,9 +1,9 @@
-//! How many requests of this node may be at one peer: fewer than that peer takes from one node, so that a burst waits here,
-//! in its order, and is not refused there. It must never know what is asked.
+//! Limits this node's concurrent block requests to each peer. The limit is below what the peer accepts from one node, so a burst
+//! queues here in order instead of being refused there.
 //!
-//! Whoever asks has a turn for as long as the peer has the question. One whose answer nobody needs any more may give it to another,
-//! for one of the few places that such questions have; without one it is to be withdrawn. A lane may
-//! leave a withdrawn question at the peer for a moment.
+//! A request holds a permit for as long as the peer is handling it. A request whose response is no longer needed can release its
+//! permit if it gets one of the few permits for overdue requests; otherwise it must be cancelled. The transport may leave a
+//! cancelled request at the peer for a moment.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

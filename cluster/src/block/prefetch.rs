@@ -1,5 +1,5 @@
-//! Blocks of other nodes for the prefetch actor: where the directory says they are, and fetching them into this node as copies
-//! that may be evicted. It must never decide which blocks are wanted.
+//! Connects the prefetch actor to other nodes: looks blocks up in the directory, and fetches them into this node as evictable
+//! copies.
 
 use std::fmt;
 use std::sync::{Arc, Weak};

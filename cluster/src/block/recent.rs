@@ -1,5 +1,5 @@
-//! What happened to blocks of late: which were fetched once, so that the second time is noticed, and where new ones were
-//! brought, so that their writer finds them before the directory lists them. It must never know what is done then.
+//! Bounded records of recent block activity: which blocks were fetched once, so that a second fetch is detected, and where new
+//! blocks were written, so that their writer finds them before the directory lists them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,5 +1,5 @@
-//! The actor that tells the directory what this node's shards told: cuts reports, has batches of them agreed on, side by
-//! side and bounded, and takes inventories where reports were lost. It must never be waited for by a shard.
+//! The actor that reports this node's block changes to the directory. It builds reports, commits a bounded number of batches in
+//! parallel, and takes a full inventory where reports were lost. Shards never wait for it.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Blocks wherever they are: the local cache first, then the directory, then whoever it names. It must never answer bytes
-//! that were not checked, nor wait longer than its caller.
+//! The block router: looks in the local cache, then in the directory, then at the holders that the directory names.
+//!
+//! It never returns unverified bytes, and never waits beyond the caller's deadline.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! The side that answers other nodes about blocks: reads, writes, and what is done with blocks where they lie. Bounded in
-//! requests, bytes and time, for each peer alone and for all together. It must never ask another node itself.
+//! Serves other nodes' block requests: reads, writes, and actions on stored blocks.
+//!
+//! Requests, bytes and time are bounded, per peer and in total. Serving a request never calls another node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,4 @@
-//! Why blocks stay where they should go from: what the nodes lack that are to have them.
-//!
-//! It must never know who asks, nor what is done about it.
+//! Why blocks cannot be moved off a node: the resources that the receiving nodes lack.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The names of this module's metrics. It must never decide anything.
+//! The names of the block metrics.
 
 use metrics::{counter, gauge};
 

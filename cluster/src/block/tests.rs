@@ -1,4 +1,4 @@
-//! Blocks of three nodes, real but for the wires between them and the log: channels and a list stand in for those.
+//! Tests of blocks on three real nodes, with channels in place of the network and a list in place of the Raft log.
 
 mod encoded;
 mod holds;

@@ -1,4 +1,4 @@
-//! Blocks on their way to where they belong. It must never give a block up while this node could keep it.
+//! Writes blocks to the target nodes of their slots. A block is never given up while this node could store it instead.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,20 +1,19 @@
-//! The entry host: the replicas of this node's slots, at home in the node's shards.
+//! The entry host: runs the replicas of this node's slots inside the node's shards.
 //!
-//! Responsible for everything between the pure [`Replica`]s and the running node: which shard has a slot, what Raft and the
-//! plan say of it, questions of this node and of peers, what replicas say to each other, and what becomes of it all when a
-//! shard begins another life. It must never know sockets, how Raft agrees, or what a value means.
+//! It connects the pure [`Replica`]s to the running node. It maps slots to shards, delivers ownership and plan changes, passes on
+//! requests from this node and its peers, carries replication messages, and handles shard restarts.
 //!
 //! ```text
-//!   metadata view ──learn, set_roll──► Words ◄──learn── Moved answers
+//!   metadata view ──learn, set_roll──► SlotStates ◄──learn── Moved responses
 //!                                        │ changed slots, by shard
-//!   EntryRouter ──question───► GuestPort ▼
-//!   peers ──Kind::EntryNote──►  Guest (in the shard's turn) ── Replica × slot ── EntryTable
+//!   EntryRouter ──request────► GuestPort ▼
+//!   peers ──Kind::EntryNote──►  ShardExtension (in the shard's step) ── Replica × slot ── EntryTable
 //!                                 │
-//!                                 └──► answers · notes to peers · Proposer (SlotChange, SlotClaim)
+//!                                 └──► responses · messages to peers · Proposer (SlotChange, SlotClaim)
 //! ```
 //!
-//! A replica is made when it is first needed. That is sound: what is in sync holds every answered write, a replica that was
-//! never made has acknowledged none, so there was none while it was in sync.
+//! A replica is created on first use. This is safe because an in-sync replica holds every acknowledged write: a replica that was
+//! never created has acknowledged no write, so there was none while it was in sync.
 
 mod extension;
 mod note;

@@ -1,5 +1,5 @@
-//! Whole nodes in one process: real shards, hosts and routers, over a network of channels that loses, repeats and reorders, and a
-//! register that stands in for Raft. It must never know how a replica decides.
+//! Tests of whole nodes in one process: real shards, hosts and routers, a channel network that drops, duplicates and reorders
+//! messages, and a register that stands in for Raft.
 
 mod history;
 mod net;

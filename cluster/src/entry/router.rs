@@ -1,11 +1,8 @@
-//! The entry router: brings a question about a key to the owner of its slot, wherever that is.
+//! The entry router: sends a request for a key to the owner of its slot, on this node or another.
 //!
-//! Responsible for whom to ask, for asking again, and for never asking again what may have been done. It must never know what
-//! a replica decides, nor what a value means.
-//!
-//! A question ends with an answer, with an error that says that nothing was carried out, or with "outcome unknown". What was
-//! certainly not done, and every read, is asked again: at once at the owner that an answer named, when the slot's record
-//! changes, or after a short while.
+//! A request ends with a response, with an error that guarantees that nothing was applied, or with "outcome unknown". Reads, and
+//! writes that were certainly not applied, are retried: at once if a response names another owner, otherwise when the slot's
+//! record changes or after a short delay. A write that may have been applied is never resent.
 
 mod request;
 mod wire;

@@ -1,9 +1,8 @@
-//! When slots take their steps while clients ask: all shards of all nodes at the same instants.
+//! Aligns the steps of slot moves under client load, so that all shards of all nodes take them at the same instants (*beats*).
 //!
-//! An agreement costs every node about a millisecond of waking up, however many slots it is about, so what is asked at the same
-//! time costs a part of what it does apart. The instants are those of the wall's clock, which nodes of one machine share and others
-//! keep to within milliseconds. Nothing rests on it but company: where clocks differ or jump there are more agreements, and nobody
-//! waits for longer than a beat. It must never know what waits.
+//! A Raft commit costs every node about a millisecond to wake up, however many slots it covers, so proposals are much cheaper
+//! together than apart. Beats follow the wall clock, which nodes on one machine share and others match to within milliseconds.
+//! Only batching depends on this: clock skew or jumps cause more commits, and nothing waits longer than one beat.
 
 use std::time::Duration;
 

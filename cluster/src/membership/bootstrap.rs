@@ -1,6 +1,7 @@
-//! Founding a cluster where others are named that may be in one already: a founder that lost its disk must not found a second.
+//! Decides whether to found a cluster when the seed nodes may already be in one. A founder that lost its disk must not found a
+//! second.
 //!
-//! It must never take silence for an answer.
+//! A seed that does not respond never counts as being in no cluster.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

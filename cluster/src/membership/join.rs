@@ -1,6 +1,6 @@
-//! A life's way into the cluster: founding one, joining one through its members, or going on where the last life ended.
+//! How a starting node enters its cluster: it founds one, joins one through its members, or resumes from its stored state.
 //!
-//! It must never found a cluster twice, nor join one that it was not told to join.
+//! A node never founds a cluster twice, and never joins one that it was not told to join.
 
 use std::time::Duration;
 

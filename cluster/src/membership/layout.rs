@@ -1,7 +1,6 @@
-//! What the parts of a node that keep blocks and entries see of the cluster: who is to hold a slot, how nodes stand, whose
-//! an arena is.
+//! The read-only view of the cluster for the block and entry code: slot targets, node states, and the domain of each arena.
 //!
-//! Responsible for one reading of the metadata for all of them. It must never change anything.
+//! Both read the metadata through it, so that they interpret it alike.
 
 use std::fmt;
 use std::sync::Arc;

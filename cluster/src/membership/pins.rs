@@ -1,6 +1,6 @@
-//! Hard pins as this node keeps them: of every block that it holds, also one that came after it was pinned.
+//! Applies hard pins to the blocks that this node holds, including blocks that arrive after they were pinned.
 //!
-//! It must never decide what is pinned, nor hold up a turn: slots do not wait for shards that are busy with blocks.
+//! This runs outside the reconciler's pass, so that slot updates do not wait for shards that are busy with blocks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

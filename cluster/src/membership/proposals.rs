@@ -1,7 +1,6 @@
-//! What a node's own parts ask of Raft, each without waiting: changes of slots, and batches of the directory.
+//! Asynchronous Raft proposals from this node's components: slot changes and directory batches.
 //!
-//! Responsible for gathering many small questions into few, and for the bound on those that wait. What is lost is asked
-//! again by who asked. It must never know why anything is asked.
+//! It merges many small proposals into few, and bounds those that wait. The originator repeats a proposal that is lost.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,6 +1,6 @@
-//! Purges as this node carries them out: what can be named by nobody any more is freed, and that is told.
+//! Carries out purges on this node: frees the data of ended domains, and then confirms the purge.
 //!
-//! It must never confirm a purge before nothing of it can be served here.
+//! A purge is confirmed only once this node can serve none of its data.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,4 @@
-//! Work without an end as an actor: begun with each of its lives, ended with it, and begun again by its supervisor when it
-//! fails.
-//!
-//! It must never know what the work is.
+//! Runs a long-lived task as an actor. The task starts and stops with the actor, and the supervisor restarts it when it fails.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! Where the members are: addresses as they told them, resolved to what can be dialled.
+//! Resolves the members' advertised addresses to socket addresses.
 //!
-//! Responsible for names that mean something else tomorrow: a container that starts anew keeps its name and not its
-//! address. It must never know what is sent there.
+//! Names are resolved repeatedly, because a restarted container keeps its name but not its address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,6 @@
-//! Between the lanes and the protocols: which lane carries what, and who answers it.
+//! Maps each kind of message to the transport that carries it and to the handler that serves it.
 //!
-//! Responsible for that table, and for nothing being answered before there is somebody to answer. It must never know what a
-//! header means.
+//! Requests are refused until their handler has started.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

@@ -1,11 +1,8 @@
-//! What is known of each of many clients, in a fixed amount of memory.
+//! A fixed-size, set-associative table of per-client records. When a set is full, the record that expires first is evicted.
 //!
-//! Responsible for whom to forget when there are more clients than places: whoever's record would be over first. It must never
-//! know what a record says.
-//!
-//! Clients are spread over small sets by a seed that nobody outside knows, so that nobody can choose in whose set he lands. To
-//! drive one record out, every other place of its set must hold one that lasts longer; a crowd of strangers that each ask once
-//! leaves records that are over at once, and cannot.
+//! A secret seed assigns clients to small sets, so an attacker cannot choose a victim's set. A record is evicted only if every
+//! other record in its set lasts longer. A flood of clients that each send one request leaves records that expire almost at once,
+//! and cannot evict it.
 
 use ultrakv_cache::Now;
 use xxhash_rust::xxh3::xxh3_64_with_seed;

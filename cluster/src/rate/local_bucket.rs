@@ -1,6 +1,6 @@
-//! What a node has borrowed for each client, and what it was told when there was nothing to lend.
+//! Local token buckets: the tokens that this node has borrowed for each client, and the lender's last refusal.
 //!
-//! Responsible for asking the lender no more often than is needed. It must never know who the lender is.
+//! They keep requests to the lender to a minimum.
 
 use ultrakv_cache::Now;
 

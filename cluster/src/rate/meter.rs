@@ -1,15 +1,13 @@
-//! How much each client has asked for lately: a bucket of requests for each, which fills again over time.
+//! The authoritative token buckets, one per client, which refill over time.
 //!
-//! Responsible for one promise: in any span of time a client gets no more than a full bucket and what flowed in since. It must
-//! never know clocks, nodes, or who a client is.
+//! In any interval, a client gets at most a full bucket plus the refill during that interval. Usage that is charged afterwards
+//! can make the balance negative, and then nothing is granted until the debt has been refilled.
 //!
-//! What was used before it was counted is taken out too, and may leave less than nothing: then nobody gets any until that has flowed in.
-//!
-//! A bucket is one number, the instant at which it is full again. Taking a request moves it on by the time that one request takes
-//! to flow in; there is a request in the bucket as long as it lies less than a whole window ahead.
+//! A bucket is stored as one number: the instant at which it is full again. Taking a token advances that instant by one token's
+//! refill time. A token is available as long as the instant is less than a whole window ahead.
 //!
 //! # Source
-//! The generic cell rate algorithm: ITU-T I.371, annex A, in its form of virtual scheduling.
+//! The generic cell rate algorithm: ITU-T I.371, annex A, in its virtual scheduling form.
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::Now;

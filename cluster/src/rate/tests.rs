@@ -1,4 +1,4 @@
-//! The promises of meters and purses, with time as an argument.
+//! Tests of the guarantees of meters and local buckets, with time as an argument.
 
 use proptest::prelude::*;
 use ultrakv_cache::Now;

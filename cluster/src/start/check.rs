@@ -1,7 +1,7 @@
-//! What can be refused before anything runs: certificates, ports and the data folder of a member.
+//! Preflight checks of a member's certificates, ports and data folder.
 //!
-//! Whoever starts a node reads a model first, which may take minutes; what is wrong here is told before. It must never keep
-//! anything: the start itself looks again.
+//! Startup first loads a model, which can take minutes, so these errors are reported before that. The checks hold on to nothing,
+//! and the real start repeats them.
 
 use std::fs::{self, File};
 use std::io;

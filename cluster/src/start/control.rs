@@ -1,8 +1,8 @@
-//! The threads that agree: consensus, tenures and the control lane run on threads of their own, ahead of everything else
-//! where the system allows it.
+//! The control-plane runtime: Raft, tenures and the QUIC transport run on their own threads, at a higher priority where the
+//! system allows it.
 //!
-//! Responsible for one promise: a node that computes, copies or serves as fast as it can is not taken for dead, because
-//! what proves its life never waits behind that work. It must never run anything that takes long.
+//! Heartbeats thus never wait behind computing, copying or serving, and a fully loaded node is not declared dead. Nothing
+//! long-running may run on these threads.
 
 use std::future::Future;
 use std::io;

@@ -1,5 +1,4 @@
-//! What a node is told about its cluster before it starts: plain values. It must never know where they come from, save for
-//! [`ClusterPlan::from_settings`].
+//! A node's cluster configuration as plain values. Only [`ClusterPlan::from_settings`] depends on the settings.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

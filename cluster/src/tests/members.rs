@@ -1,4 +1,4 @@
-//! Whole members of one cluster in this process, on real lanes and logs: for what only their handles together can show.
+//! Tests with several whole members in one process, on real transports and Raft logs, for behaviour that spans their handles.
 
 use std::path::Path;
 use std::time::Duration;

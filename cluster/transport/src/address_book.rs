@@ -1,4 +1,4 @@
-//! What a lane asks of the house (addresses) and what it tells of itself (peers, events). It must never know a socket.
+//! A transport's interface to its node: the address lookup that it needs, and the peer states, events and errors that it reports.
 
 use std::net::SocketAddr;
 

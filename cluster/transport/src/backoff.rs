@@ -1,4 +1,4 @@
-//! The pause after a dial that failed: short at first, doubled with each, bounded. It must never know who is dialled.
+//! Bounded exponential backoff after a failed connection attempt.
 
 use std::time::Duration;
 

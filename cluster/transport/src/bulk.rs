@@ -1,11 +1,11 @@
-//! The lane of block bytes: requests with large payloads over TCP, inside TLS unless that was given up explicitly.
+//! The bulk transport for block bytes: requests with large payloads over TCP, with TLS unless that is explicitly disabled.
 //!
-//! Responsible for a small pool of connections to each peer, and for bounds and deadlines. It must never know a block.
+//! It keeps a small connection pool per peer, and enforces limits and deadlines.
 //!
 //! # Why TCP
-//! Over loopback QUIC moves a tenth of what TCP does for the same CPU; between machines the kernel and the card help TCP
-//! alone. One request at a time is on a connection: the next answer of a pipeline would wait behind up to 64 MiB, and
-//! several connections use several cores.
+//! Over loopback, QUIC moves a tenth of the bytes that TCP moves for the same CPU time, and between machines only TCP benefits
+//! from kernel and network card offloads. A connection carries one request at a time, because a pipelined response would have to
+//! wait behind a large payload, and because several connections use several cores.
 
 mod channel;
 mod io;

@@ -1,6 +1,7 @@
-//! Strangers in the making: how many connections may be half made, in all and from one address.
+//! Limits concurrent handshakes, in total and per source address.
 //!
-//! It must never know what is half made. One machine may not take every place, unless its addresses can be made up.
+//! The per-address limit keeps one machine from taking every permit. Addresses that could be spoofed count only towards the
+//! total, and can fill at most half of it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! What two nodes say first on a new connection, and the words of a refusal. It must never know a socket.
+//! The hello that two nodes exchange on a new connection, and the construction of refusals.
 
 use bytes::Bytes;
 use ultrakv_actors::BootId;

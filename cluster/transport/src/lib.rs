@@ -1,7 +1,7 @@
-//! The lanes between two nodes: who is at the other end, and how frames get there.
+//! The transports between nodes (*lanes*): QUIC for small messages and TCP for block bytes.
 //!
-//! Responsible for identities, connections, bounds and deadlines. It must never know what a frame's header means, nor
-//! which node should be asked.
+//! This crate handles peer identity, connections, limits and deadlines. Higher crates define the meaning of headers and choose
+//! which node to call.
 
 mod address_book;
 mod backoff;

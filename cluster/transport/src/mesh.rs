@@ -1,15 +1,16 @@
-//! The mesh: actors of one node found and asked from another, over one stream of frames a pair of nodes.
+//! The actor mesh: finds and calls another node's actors, over one frame stream per pair of nodes.
 //!
-//! Responsible for sessions of `ractor_cluster`: who opens them, how they come back, who is present, and the one actor a
-//! node shows. It must never carry data: its queues have no bound, and a long message would hold up all others.
+//! It opens and reopens `ractor_cluster` sessions, tracks which nodes are present, and exposes one actor per node. It must never
+//! carry data, because its queues are unbounded and a long message would delay all others.
 //!
 //! # Trust
-//! The library's own handshake is a label, not a lock. Streams come from a lane that proved the peer; sessions that come in
-//! through the library's own port, which listens on the loopback address because it always listens, are ended at once.
+//! The library's own handshake is not relied on for authentication. Streams come from a transport that has authenticated the
+//! peer. The library always opens a port of its own; that port is bound to loopback, and sessions that arrive there are closed at
+//! once.
 //!
-//! # One process, one node
-//! The library's names and groups belong to the process. Each node's actor has a group of its own name, and is asked
-//! only through the session with that node, so that several nodes in one process, as in tests, do not mix.
+//! # Several nodes in one process
+//! The library's names and groups are process-wide. Each node's actor therefore has a group named after the node, and is called
+//! only through the session with that node, so that nodes that share a process, as in tests, stay separate.
 
 mod node;
 mod report;

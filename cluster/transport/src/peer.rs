@@ -1,9 +1,7 @@
-//! The other nodes as the protocols see them: asked one question at a time, told something in passing, or spoken with over
-//! a stream of frames.
+//! The RPC interface between nodes: requests with a response, one-way messages, and frame streams.
 //!
-//! Responsible for the contract between what is said and how it travels: [`Caller`] on the side that asks,
-//! [`Responder`] on the side that answers. The lanes implement the first and drive the second; tests do it with channels.
-//! It must never know a socket, nor what a header means.
+//! [`Caller`] is the client side and [`Responder`] the server side. The transports implement the first and call the second, and
+//! tests do the same with channels.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A bound on how much is under way: so many things of so many bytes. It must never wait; who finds no room is told so.
+//! A limit on the number and bytes of items in flight. It never waits: acquiring a permit fails when the limit is reached.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,16 +1,16 @@
-//! The lane of small messages: one QUIC endpoint a node, which asks as a [`Caller`] and drives a [`Responder`].
+//! The QUIC transport for small messages: one endpoint per node, which implements [`Caller`] and calls a [`Responder`].
 //!
-//! Responsible for connections, bounds and deadlines of requests, posts and streams. It must never know a header.
+//! It manages connections, and the limits and deadlines of requests, one-way messages (*posts*) and streams.
 //!
 //! # Connections
-//! Each side dials its own: what a node asks travels on a connection that it dialled, what it answers on one that the
-//! peer dialled. That costs a second connection a pair, a few kilobytes and two keep-alives a second, and spares the
-//! election between two that were dialled at once; and a node that cannot be dialled is seen to be so by its peers,
-//! instead of hiding behind a connection of its own.
+//! Each side dials its own connection: a node sends requests on the one that it dialled, and responds on the one that the peer
+//! dialled. The second connection costs a few kilobytes and two keep-alives a second per pair. In return, simultaneous dials need
+//! no tie-break, and peers notice a node that cannot be dialled, which its own outgoing connection would otherwise hide.
 //!
 //! # Shape
-//! A request is a bidirectional stream: a frame there, a frame back (`Answer` or `Refusal`). Posts are frames on one
-//! long-lived unidirectional stream. A stream of frames is a bidirectional stream whose request ids bear the top bit.
+//! A request is a bidirectional stream with one frame in each direction; the response is an `Answer` or a `Refusal`. Posts are
+//! frames on one long-lived unidirectional stream. A frame stream is a bidirectional stream whose request ids have the top bit
+//! set.
 
 mod answer;
 mod call;

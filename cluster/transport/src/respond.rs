@@ -1,6 +1,4 @@
-//! A responder at work for one request: in its time, and with its panics kept to that request.
-//!
-//! It must never know how the request came.
+//! Runs the responder for one request, with a timeout. A panic fails only that request.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;

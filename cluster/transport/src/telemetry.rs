@@ -1,4 +1,4 @@
-//! The names of the lanes' metrics. It must never decide anything: a node without a recorder behaves the same.
+//! The names and handles of the transports' metrics. A node without a recorder behaves the same.
 
 use std::sync::Once;
 

@@ -1,4 +1,4 @@
-//! The lanes over real sockets: what they carry, what they bound, and whom they refuse while good peers go on.
+//! Tests of the transports over real sockets: delivery, limits, and refusing bad peers while good ones are served.
 
 mod bulk;
 mod fixture;

@@ -1,7 +1,6 @@
-//! Who is at the other end: one authority a cluster, one certificate a node, mutual TLS on every lane.
+//! Peer identity: one certificate authority per cluster, one certificate per node, and mutual TLS between nodes.
 //!
-//! A certificate names its holder as `ultrakv://<cluster>/node/<id>`, never as a host, so that a node may move. This
-//! module must never know an address or what is sent.
+//! A certificate names its holder as `ultrakv://<cluster>/node/<id>` and never by host name, so a node can change its address.
 
 mod error;
 mod files;

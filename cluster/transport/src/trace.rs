@@ -1,21 +1,24 @@
-//! The client's request that a question to another node is asked for: its trace and its name, for logs.
+//! Propagates a client request's trace context and request id to other nodes, for their logs.
 //!
-//! Both stand beside the work and not among its arguments, so that nothing between a door and a lane has to know them: [`within`] for the
-//! task of a request, [`carried`] for tasks that it begins. What asks for no request carries none, and that is all that anything goes
-//! by: slots that move make way for clients, and not for what nodes ask by themselves.
+//! Both are task-local instead of being passed as arguments, so that the code between a listener and a transport need not handle
+//! them. Use [`within`] for a request's task, and [`carried`] for the tasks that it spawns. Work that serves no client request
+//! carries no context. Only that difference affects behaviour: slot moves yield to client requests, but not to the nodes' own
+//! requests.
 //!
 //! # Shape
-//! On the wire, the first field of the question's header, `trace`, which builds that do not know it pass over as they do any other:
+//! On the wire, the context is `trace`, the first field of the request's header. Builds that do not know the field skip it, like
+//! any other.
+//!
 //! ```text
-//! 0    version 1    1 B   what has another is passed over
+//! 0    version 1    1 B   other versions are ignored
 //! 1    trace id    16 B   big endian
-//! 17   parent id    8 B   the step that asks
+//! 17   parent id    8 B   the calling span
 //! 25   flags        1 B
-//! 26   the request's name, up to 128 B of visible ASCII
+//! 26   the request id, up to 128 B of visible ASCII
 //! ```
 //!
 //! # Source
-//! W3C Trace Context, section 3.2, for the first four.
+//! W3C Trace Context, section 3.2, for the first four fields.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! The one writer: batches out of the log, in their order, and a piece of the sweep with each. It must never know the
-//! time, or anything else that differs between replicas.
+//! The directory's single writer: applies batches in log order, and advances the sweep of void records with each batch.
+//!
+//! It must not use the time or anything else that differs between replicas.
 
 use std::sync::Arc;
 

@@ -1,11 +1,12 @@
-//! What is told to the directory, and the bytes of it in one Raft entry. It must never know what the directory holds.
+//! Directory updates, and their encoding as a batch in one Raft log entry.
 //!
 //! ```text
 //! batch:   "UKVD", version LE16, 2 zero, checksum LE64 (XXH3 of the records), then records of 48 bytes
 //! record:  op, form, slot LE16, number LE16, 2 zero, name 16, name 16, sequence LE64
 //! ```
-//! Ids are big-endian, as they are printed. A field that an op does not use is zero: one meaning has one encoding.
-//! A report is a record that says how many records of changes follow.
+//!
+//! Ids are big-endian, as they are printed. Fields that an op does not use are zero, so each update has exactly one encoding. A
+//! report is a record that gives the number of change records that follow it.
 
 use ultrakv_wire::{BootId, NodeId};
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,9 +1,8 @@
-//! A picture of the directory at one place of the log, taken while batches go on being applied. It must never know
-//! where the picture goes.
+//! A copy-on-write snapshot of the directory at one log position, taken while further batches are applied.
 //!
-//! The reader of the picture goes through the partitions one after another and copies each under its read lock. The
-//! writer copies a partition that it is about to change and that was not read yet, and leaves the copy for the reader.
-//! So a partition is copied once, and nobody waits longer than for the copy of one.
+//! The snapshot reader visits the partitions in order and copies each under its read lock. Before the writer changes a partition
+//! that has not been read yet, it saves a copy for the reader. Each partition is therefore copied once, and neither side waits
+//! longer than one partition's copy takes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

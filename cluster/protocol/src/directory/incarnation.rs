@@ -1,12 +1,11 @@
-//! Holders by small numbers: which life of which shard each stands for, and whether it still lives. It must never know
-//! what a life holds.
+//! Assigns small numbers to shard incarnations, and tracks which of them are live.
 //!
 //! ```text
 //! free ──open──▶ live ──another boot id, or close──▶ void ──one whole sweep──▶ free
 //! ```
-//! A record names holders by number; a number's bit says whether it lives. To void a million records is to clear one
-//! bit. A number is given again only after a sweep has passed over every record since, so a void claim never comes back
-//! to life.
+//!
+//! Records name their holders by number, and one bit per number says whether it is live, so clearing one bit voids a million
+//! records. A number is reused only after a sweep has since passed over every record, so a void record never becomes valid again.
 
 use std::collections::BTreeMap;
 

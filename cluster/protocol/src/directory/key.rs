@@ -1,5 +1,4 @@
-//! Names as the directory keeps them: half of a block's digest, the slot of its run, and in which form a holder has it.
-//! It must never know who holds what.
+//! The directory's keys and values: half of a block's digest, the slot of its run, and the form in which a holder stores it.
 
 use ultrakv_cache::{BlockAddress, BlockKey, SLOT_COUNT};
 

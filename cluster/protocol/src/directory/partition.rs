@@ -1,11 +1,11 @@
-//! The records of one slot: which lives hold each block, and in which form. It must never know whether a report was in turn,
-//! nor other slots.
+//! The directory records of one slot: which shard incarnations hold each block, and in which form.
 //!
 //! ```text
 //! row, 32 bytes, two in a cache line:  key 16 │ lives 4 × 2 │ forms 4 × 1 │ state 4
 //! ```
-//! Four holders stand in the row: a block has one or two copies, a hot one more. Further ones, up to [`HOLDERS_MAX`], lie
-//! beside. A block that nobody holds has no row.
+//!
+//! A row stores four holders inline, since a block usually has one or two copies and only a hot one has more. Further holders, up
+//! to [`HOLDERS_MAX`], are stored separately. A block without holders has no row.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! Questions: how long a prefix is cached and where, who holds a block, what a slot lists. It must never change a
-//! record.
+//! Read-only directory queries: the longest cached prefix and its location, the holders of a block, and the blocks of a slot.
 
 use std::iter::Peekable;
 

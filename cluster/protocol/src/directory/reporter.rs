@@ -1,10 +1,9 @@
-//! The shard's side: changes waiting to be told, bounded, never in the way of the shard. It must never know how reports
-//! travel.
+//! A shard's bounded buffer of changes that wait to be reported to the directory. It never blocks the shard.
 //!
-//! What waits is kept by place, one change a block: an addition and its removal that both still wait are nothing, and a
-//! report comes out in order of slots, so that applying it takes each partition's lock once. When all room is taken
-//! additions go first: a block that is not listed costs a hint, a listed one that is gone costs a reader a hop. A
-//! removal that finds no room makes an inventory due.
+//! The buffer is sorted by slot and key, and has one change per block. An addition and a removal that are both still pending
+//! cancel out. Reports come out in slot order, so applying one takes each partition's lock once. When the buffer is full,
+//! additions are dropped first: an unlisted block only loses a hint, but a listed block that is gone costs a reader a hop. A
+//! removal that does not fit triggers a full inventory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

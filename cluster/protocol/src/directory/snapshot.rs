@@ -1,5 +1,4 @@
-//! A directory as chunks of bytes, and a directory out of them. It must never know how chunks travel, and must trust
-//! none.
+//! Serializes a directory into snapshot chunks, and rebuilds one from them. Chunks are untrusted input.
 //!
 //! ```text
 //! chunk:  "UKVS", version LE16, kind, 0, number LE32, body length LE32, checksum LE64 (XXH3 of the rest), body
@@ -8,6 +7,7 @@
 //! rows:   groups: slot 2, rows 4, each: key 16, holders 1, each holder: number 2 form 1
 //! end:    rows in all 8
 //! ```
+//!
 //! Integers are little-endian, keys and ids big-endian.
 
 use std::sync::Arc;

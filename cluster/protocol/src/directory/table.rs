@@ -1,16 +1,13 @@
-//! A sorted array with gaps: entries by key, found in one step and read in order. It must never know what an entry
-//! means.
+//! An ordered hash table: a sorted array with gaps, with lookup in one step and iteration in key order.
 //!
-//! Keys are digests under secrets that no client knows, so their first 64 bits are spread evenly and nobody can choose
-//! them to collide: no hash function is needed, and no seed. `home = first 64 bits × homes ÷ 2⁶⁴` grows with the key,
-//! and an entry stands at its home or in the next place after it that keeps the order (ordered linear probing, Amble
-//! and Knuth 1974). So:
+//! Keys are digests under secrets that no client knows, so their first 64 bits are uniform and cannot be chosen to collide. No
+//! hash function or seed is needed. The home position, `home = first 64 bits × homes ÷ 2⁶⁴`, grows with the key, and an entry is
+//! stored at its home or at the next position that keeps the order (ordered linear probing, Amble and Knuth 1974). As a result:
 //!
-//! - A lookup that fails stops as early as one that succeeds: at the first greater key.
-//! - The order of entries does not depend on the order of stores: two replicas read, cut into chunks and digest the
-//!   same sequence.
-//! - A resize is one pass over two arrays in order, and a cursor is a key, valid across resizes.
-//! - Entries that no digest made (keys chosen to collide) make it slow, never wrong and never larger.
+//! - A failed lookup stops as early as a successful one: at the first greater key.
+//! - The order of entries is independent of the insertion order, so all replicas iterate, chunk and digest the same sequence.
+//! - A resize is one sequential pass over two arrays, and a cursor is a key, which stays valid across resizes.
+//! - Keys that are not digests and were chosen to collide make the table slow, but never wrong or larger.
 #![expect(
     clippy::indexing_slicing,
     clippy::as_conversions,

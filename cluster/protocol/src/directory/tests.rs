@@ -1,4 +1,4 @@
-//! The directory beside a plain model, its replicas beside each other, and readers beside the writer.
+//! Tests of the directory against a simple model, between replicas, and with concurrent readers.
 
 mod model;
 mod snapshots;

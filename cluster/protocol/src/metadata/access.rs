@@ -1,6 +1,6 @@
-//! Tokens by their digests, quotas of services, and hard pins.
+//! The records of tokens, service quotas and hard pins, with compare-and-set updates.
 //!
-//! Records and their compare-and-set. It must never know a token itself, nor enforce a limit.
+//! Only a token's digest is stored, never the token. Limits are enforced elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

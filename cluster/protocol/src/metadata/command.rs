@@ -1,12 +1,10 @@
-//! The changes that can be made to the metadata.
+//! The commands that change the metadata.
 //!
-//! Plain values; time is unix ms of the proposer's clock, randomness was drawn by the proposer. It must never know the
-//! state that they change.
+//! Commands are plain values. Times are Unix milliseconds on the proposer's clock, and the proposer draws any randomness.
 //!
-//! A new command, or a new meaning of an old one, gets the next [`super::COMMANDS_VERSION`] in [`Command::since`]: it
-//! is refused until the cluster's version was raised, which the leader sees to once every member understands it; and a binary
-//! that does not stops at the entry that holds it, instead of skipping it.
-//! Until the first release meanings change without one: all nodes are stopped to change builds.
+//! A new command, or a new meaning of an existing one, gets the next [`super::COMMANDS_VERSION`] in [`Command::since`]. It is
+//! refused until the cluster's version has been raised, which the leader does once every member supports it. A binary that does
+//! not support a command stops at the log entry that contains it, instead of skipping it.
 
 use std::collections::BTreeSet;
 use std::fmt;

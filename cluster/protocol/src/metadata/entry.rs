@@ -1,7 +1,6 @@
-//! One entry of the log: several commands, as bytes.
+//! The encoding of one Raft log entry, which holds several commands.
 //!
-//! Responsible for the bound on an entry, for control commands before directory records, and for refusing what a newer
-//! build wrote. It must never know what a command does.
+//! It bounds the entry's size, puts control commands before directory records, and rejects entries that need a newer build.
 //!
 //! ```text
 //! "UM" · version u16 · count u16 · count × (length u32 · MessagePack)      all little-endian

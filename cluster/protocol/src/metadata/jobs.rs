@@ -1,7 +1,6 @@
-//! What operators asked for that takes its time: a node joins, is drained, or slots are spread anew.
+//! The records of long-running operations: joins, drains and rebalances.
 //!
-//! Responsible for the records and their compare-and-set: who drives a job may die, and the next one goes on from here.
-//! It must never know how a job is carried out.
+//! Updates are compare-and-set. If the leader that drives a job fails, the next one continues from these records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,6 +1,4 @@
-//! The members of the cluster and their lives.
-//!
-//! Responsible for what a node told of itself and for its state. It must never know what a node holds.
+//! The cluster's members: their incarnations, their states, and the details that each node registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,6 +1,6 @@
-//! What became of a command: the same on every replica, and told to whoever proposed it.
+//! The result of a command, which is the same on every replica and is returned to the proposer.
 //!
-//! Values that travel back over the wire. It must never hold a secret.
+//! Results are sent over the network and must not contain secrets.
 
 use serde::{Deserialize, Serialize};
 use ultrakv_wire::Incarnation;

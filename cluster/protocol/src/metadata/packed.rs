@@ -1,6 +1,4 @@
-//! Lists of ids as one string of bytes, for serde's `with`: a command names thousands of them.
-//!
-//! It must never know what an id names.
+//! A serde `with` adapter that encodes a list of ids as one byte string, since a command can name thousands of them.
 
 use std::fmt;
 use std::marker::PhantomData;

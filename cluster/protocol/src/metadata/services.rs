@@ -1,6 +1,6 @@
-//! Services, share groups, the secret behind each, and how far its purges are confirmed.
+//! Services and share groups, with each one's secret and the confirmation state of its purges.
 //!
-//! Replicated so that every node derives the same domains. It must never know requests, nor show a secret.
+//! They are replicated so that every node derives the same domains. Secrets must never be displayed.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,11 +1,10 @@
-//! Who holds which slot, and who is to: for each slot Raft's word about its entries, and the nodes that the plan names.
+//! The slot map: for each slot, its committed owner and in-sync set, and the target nodes that the plan names.
 //!
-//! Responsible for the records and for when they may change: an epoch only grows, only a claim founds a slot, a set
-//! names distinct nodes that are members. It must never know how a plan is made, nor what lies in a slot.
+//! An epoch only increases, only a claim founds a slot, and every set names distinct nodes that are members.
 //!
 //! # Shape
-//! 256 chunks of 64 slots, each behind a counted reference: a change copies one chunk, and what differs between two
-//! views is found by comparing pointers.
+//! There are 256 reference-counted chunks of 64 slots. A change copies one chunk, and two views are compared by comparing
+//! pointers.
 
 mod change;
 mod codec;

@@ -1,12 +1,11 @@
-//! The whole state as chunks, and back from bytes that may be anything.
-//!
-//! Responsible for the form of a chunk and for what is refused. It must never know where chunks are stored.
+//! Encodes the whole metadata state as snapshot chunks, and rebuilds it from untrusted bytes.
 //!
 //! ```text
 //! "UMS" · kind u8 · version u16 · number u32 · XXH3-64 of what precedes and follows u64 · body
 //! ```
-//! Chunks of kind 0 are the MessagePack of everything but slots and directory, cut; those of kind 3 are the slots',
-//! those of kind 1 the directory's; neither is there before the founding. One of kind 2 ends it.
+//!
+//! Chunks of kind 0 are consecutive pieces of the MessagePack of everything except slots and directory. Kind 3 holds the slots
+//! and kind 1 the directory; both are absent before the cluster is founded. One chunk of kind 2 ends the snapshot.
 
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
-//! The state machine: one command after the other, each total.
+//! The metadata state machine: applies commands one at a time, and every command has a defined outcome.
 //!
-//! Responsible for which part a command changes and what follows from it in the others. It must never know where
-//! commands come from.
+//! It passes each command to the part of the state that it changes, and applies the consequences to the other parts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

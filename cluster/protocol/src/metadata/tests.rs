@@ -1,4 +1,4 @@
-//! Replicas that apply the same commands are the same, from any snapshot on; and what each command promises.
+//! Tests of each command's guarantees, and that replicas that apply the same commands agree, starting from any snapshot.
 
 mod jobs;
 mod replicas;

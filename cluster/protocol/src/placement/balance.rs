@@ -1,11 +1,9 @@
-//! Levels what nodes follow to their quotas, one copy after the other.
+//! Balances followers to their quotas, one copy at a time. Owners do not change.
 //!
-//! It must never know owners, which stay.
-//!
-//! A node that follows too many slots gives one to a node that follows too few. Where no slot allows that, it gives one
-//! to a third node that gives another one on: a shortest path in the graph whose edges are "may take this one's place in
-//! this slot", which is the residual graph of the flow of which the quotas tell ([`super::quota`]). Each step brings two
-//! nodes nearer to their quotas and leaves all others, so it ends.
+//! A node that follows too many slots gives one to a node that follows too few. If no slot allows that, it gives one to a third
+//! node, which passes another one on. This is a shortest path in the graph whose edges mean "can replace this node in this slot",
+//! which is the residual graph of the flow described in [`super::quota`]. Each step brings two nodes closer to their quotas and
+//! leaves the others' counts unchanged, so the algorithm terminates.
 
 use std::collections::VecDeque;
 

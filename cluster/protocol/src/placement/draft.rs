@@ -1,7 +1,7 @@
-//! A plan in the making: nodes by small numbers, and for each slot whom it had and whom it gets.
+//! A plan under construction: nodes by index, and each slot's previous and new targets.
 //!
-//! Responsible for the rules of one slot: distinct nodes, as many zones as there can be, nothing new for who may not
-//! gain. It must never know where quotas come from.
+//! It enforces the rules within a slot: distinct nodes, as many zones as possible, and no new copy for a node that may not gain
+//! any.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,4 @@
-//! A plan that stops: every slot stays where it is, unless copies of it would be missing there. It must never know who asked
-//! for that.
+//! Stops a plan in progress: every slot stays where it is, unless that would leave it short of copies.
 
 use std::collections::BTreeSet;
 

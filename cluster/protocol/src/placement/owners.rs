@@ -1,6 +1,4 @@
-//! Who is to own which slot: what exceeds a quota moves, and no more.
-//!
-//! It must never know who follows.
+//! Assigns the slots' owners. Only slots above a node's quota move.
 
 use std::cmp::Reverse;
 

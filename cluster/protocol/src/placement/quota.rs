@@ -1,13 +1,12 @@
-//! How many slots each node is to own and to follow: shares of the capacity, by the largest remainder, within bounds.
+//! Computes how many slots each node should own and follow: its share of the capacity by the largest remainder method, within
+//! bounds.
 //!
-//! It must never know which slots those are.
-//!
-//! # Why the quotas of followers can be met exactly
-//! Let there be at least as many zones as copies, k, and let every node take its full share. A plan is then a flow: from
-//! each node to its zone's place in a slot (at most 1), from there to the slot (at most 1, and 0 in the owner's zone),
-//! which takes k − 1. By Hall's condition it exists if every set of nodes is to follow no more than the slots can give
-//! it. A set that touches j < k zones is given j − 1 places by each slot that these zones own and j by all others, and
-//! no zone is to have more than one copy of each slot, its own slots among them; for j ≥ k the slots give all they have.
+//! # Why the follower quotas can be met exactly
+//! Assume at least as many zones as copies, k, and that every node takes its full share. A plan is then a flow: from each node to
+//! its zone's position in a slot (at most 1), and from there to the slot (at most 1, and 0 in the owner's zone), which takes k
+//! − 1. By Hall's condition, the flow exists if no set of nodes has to follow more than the slots can offer it. A set that spans
+//! j < k zones is offered j − 1 positions by each slot that these zones own and j by every other slot, and no zone's quota
+//! exceeds one copy of each slot, including the slots that it owns. For j ≥ k, the slots offer all their positions.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,4 @@
-//! A plan as commands, each of which fits an entry of the log. It must never know how the plan was made.
+//! Splits a plan into commands that each fit one log entry.
 
 use std::collections::BTreeSet;
 

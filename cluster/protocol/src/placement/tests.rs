@@ -1,4 +1,4 @@
-//! Plans keep their promises for one to a thousand nodes, whatever the members, their zones and the plan before.
+//! Tests of the planner's guarantees for 1 to 1 000 nodes, with arbitrary members, zones and previous plans.
 
 mod apportion;
 mod layout;

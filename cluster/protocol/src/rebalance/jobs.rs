@@ -1,4 +1,4 @@
-//! Jobs: which are asked for by themselves, what each waits for, and how far it is. It must never know how slots move.
+//! The rebalancer's handling of jobs: creates the automatic ones, and updates each job's progress and what it is waiting for.
 
 use ultrakv_wire::{Incarnation, NodeId};
 

@@ -1,4 +1,4 @@
-//! The steward over the real metadata: members come, fall and go, slots settle one after the other, and jobs end.
+//! Tests of the rebalancer on the real metadata: members join, fail and leave, slots settle one by one, and jobs finish.
 
 use ultrakv_wire::BootId;
 

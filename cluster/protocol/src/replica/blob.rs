@@ -1,4 +1,4 @@
-//! Shared bytes as one string of bytes in MessagePack. It must never know what the bytes mean.
+//! A serde adapter that encodes shared bytes as one MessagePack byte string.
 
 use std::fmt;
 use std::sync::Arc;

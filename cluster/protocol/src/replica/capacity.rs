@@ -1,8 +1,8 @@
-//! How much room the others have: a write that one of them could not hold must not be acknowledged, or that copy would be lost
-//! with it.
+//! Tracks the other replicas' free capacity. A write that one of them cannot hold must not be acknowledged, or that copy would be
+//! lost.
 //!
-//! Whoever acknowledges writes says how much more its shard can take. That is known to all slots of a shard at once, since what
-//! one slot is sent fills the room of all. It must never know how room is made.
+//! A replica that acknowledges writes also reports how much more its shard can take. All slots of a shard share these reports,
+//! because a write to one slot uses up capacity for all of them.
 
 use std::collections::BTreeMap;
 

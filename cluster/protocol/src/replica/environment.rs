@@ -1,5 +1,4 @@
-//! What a replica needs of the world at one event: the time, the slot's committed entries, whether its node may serve, and
-//! who is to hold the slot. It must never know who implements them.
+//! A replica's inputs for one event: the time, the slot's committed entries, the node's tenure, and the slot's target nodes.
 
 use ultrakv_cache::Now;
 

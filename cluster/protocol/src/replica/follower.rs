@@ -1,6 +1,5 @@
-//! The follower's side: prepares in order, commits behind the owner, gives its list up only for the owner's whole one.
-//!
-//! It must never know clients.
+//! The follower role: prepares writes in order and commits them after the owner. It replaces its list only with the owner's
+//! complete list.
 
 use ultrakv_wire::Incarnation;
 

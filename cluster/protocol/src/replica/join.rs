@@ -1,12 +1,10 @@
-//! How a replica becomes a member: it copies what is committed, part by part, while writes stream in, until it has all.
+//! How a replica joins the in-sync set: it copies the committed entries part by part, while new writes stream in.
 //!
-//! It must never know why the plan wants it.
-//!
-//! Parts and stream overlap. A part shows its keys as of write *c*. A streamed write above *c* that was applied before
-//! the part arrived is newer than the part, so what all writes applied since the question was sent did is remembered,
-//! and a part gives way to it: to a value or delete as a whole, to a new time to live in that alone. Writes at or below
-//! *c* that arrive later are applied over the part; that goes back and forth again, and is over when *c* is reached.
-//! Only then is the copy called whole.
+//! The parts and the stream overlap. A part shows its keys as of write *c*. A streamed write above *c* that was applied before
+//! the part arrived is newer than the part. The replica therefore remembers the effects of all writes applied since it requested
+//! the part, and they take precedence: a put or delete replaces the whole entry, and a new TTL replaces only the TTL. Writes at
+//! or below *c* that arrive later are applied over the part. That can briefly set a key back, but it converges once *c* is
+//! reached. Only then does the copy count as complete.
 
 use std::collections::BTreeMap;
 

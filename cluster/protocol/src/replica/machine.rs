@@ -1,5 +1,5 @@
-//! One replica of one slot: which role it has, and what Raft's word makes of it. It must never know what a role does in
-//! detail; the files beside this one do.
+//! One replica of one slot: its current role, and how committed ownership changes affect it. The sibling modules implement the
+//! roles.
 
 use ultrakv_cache::Now;
 use ultrakv_wire::Incarnation;

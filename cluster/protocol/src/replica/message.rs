@@ -1,5 +1,4 @@
-//! What replicas say to each other, what can happen to one, and what it wants done. It must never know how these
-//! travel.
+//! The messages between replicas, and a replica's input events and output effects.
 
 use serde::{Deserialize, Serialize};
 use ultrakv_wire::Incarnation;

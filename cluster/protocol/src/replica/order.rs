@@ -1,5 +1,5 @@
-//! Writes: conditions are decided when a write gets its number, against all writes before it, and only the outcome is
-//! shipped. It must never know who else has them.
+//! Orders writes on the owner. A write's condition is evaluated when it is numbered, against all earlier writes, and only the
+//! result is replicated.
 
 use ultrakv_cache::{EntryClass, Now};
 

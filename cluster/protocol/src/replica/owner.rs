@@ -1,6 +1,4 @@
-//! What an owner keeps besides its list: how far the others are, who waits for an answer, what Raft was asked for.
-//!
-//! It must never know how writes are evaluated.
+//! The owner's state besides its write list: the other replicas' progress, pending responses, and pending Raft proposals.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,7 +1,7 @@
-//! What the plan asks of this node's replica of a slot. Pure; it must never know how it is done.
+//! A pure function that decides what this node's replica of a slot should do to follow the placement plan.
 //!
-//! Nothing is remembered: what is asked follows from the plan's targets and from who is in sync, so whoever crashes in between
-//! goes on where the slot stands.
+//! It keeps no state. The decision follows from the plan's targets and the in-sync set, so a move resumes correctly after any
+//! crash.
 
 use std::collections::BTreeSet;
 

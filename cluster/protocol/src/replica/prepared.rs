@@ -1,5 +1,4 @@
-//! A replica's writes that are numbered and not yet committed, and where its commits stand. It must never know who else
-//! has them.
+//! A replica's list of prepared writes, which are numbered but not yet committed, and its commit point.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

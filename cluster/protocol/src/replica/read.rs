@@ -1,4 +1,4 @@
-//! Reads: a committed value, and the tenure asked after it was read. It must never know how writes are numbered.
+//! Reads: return a committed value, and check the tenure after reading it.
 
 use super::environment::World;
 use super::machine::{Replica, Role};

@@ -1,4 +1,4 @@
-//! What clients ask of a slot's owner, and every way it can answer. It must never know RESP or HTTP.
+//! Client requests to a slot's owner, and all possible responses.
 
 use std::fmt;
 

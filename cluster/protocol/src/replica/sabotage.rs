@@ -1,7 +1,7 @@
-//! Bugs that a simulator may plant, to prove that its checkers see them. Without the feature `sabotage` every question
-//! here is a constant `false` and the compiler drops what hangs on it; with it, only a replica built to be broken is.
+//! Bugs that a simulator can inject, to prove that its checkers detect them.
 //!
-//! It must never know what a bug leads to.
+//! Without the `sabotage` feature, every check here is a constant `false` and the compiler removes the dependent code. With it,
+//! only replicas that are built with a bug are affected.
 
 /// Which bugs a replica has; none by default.
 #[cfg(feature = "sabotage")]

@@ -1,5 +1,4 @@
-//! The owner's traffic: writes out, acknowledgements in, commits, and what is done about silence. It must never know
-//! what a write means.
+//! The owner's replication stream: sends writes, collects acknowledgements, commits, and handles unresponsive replicas.
 
 use ultrakv_cache::Now;
 use ultrakv_wire::{Incarnation, NodeId};

@@ -1,4 +1,4 @@
-//! Who is to hold a slot. It must never know who holds it, nor how the plan was made.
+//! The nodes that should hold a slot, according to the placement plan.
 
 use std::sync::Arc;
 

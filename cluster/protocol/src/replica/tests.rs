@@ -1,4 +1,4 @@
-//! Replicas against an oracle: what happens to each other under any order of events. It must never know sockets.
+//! Tests of replicas against an oracle, under arbitrary event orders.
 
 mod fixture;
 mod planted;

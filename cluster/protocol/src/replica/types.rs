@@ -1,4 +1,4 @@
-//! The nouns of replication: keys, versions, records, ownership. It must never know who sends them to whom.
+//! The basic types of replication: keys, versions, records and ownership.
 
 use std::fmt;
 use std::ops::Deref;

@@ -1,6 +1,5 @@
-//! The leader's side: rounds of questions, one confirmation of leadership each, and who has certainly run out.
-//!
-//! It must never know how leadership is confirmed, nor slots.
+//! The leader's side of tenures: collects requests into rounds, each with one confirmation of leadership, and finds the tenures
+//! that have certainly expired.
 
 use std::collections::BTreeMap;
 

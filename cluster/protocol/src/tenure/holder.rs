@@ -1,4 +1,4 @@
-//! The holder's side: when it asked, and until when it may serve. It must never know who grants.
+//! The holder's side of tenures: when it sent a request, and until when it may serve.
 
 use std::collections::VecDeque;
 

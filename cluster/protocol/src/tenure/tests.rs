@@ -1,4 +1,4 @@
-//! Tenures against every order of questions, answers and elections. It must never know entries.
+//! Tests of tenures under arbitrary orders of requests, responses and elections.
 
 use proptest::prelude::*;
 use ultrakv_wire::{BootId, NodeId};

@@ -1,5 +1,4 @@
-//! The few things that a store of logs asks of a disk, and sled as one that does them. It must never know what the keys
-//! mean.
+//! The small key-value interface that the log store needs from a disk, and its sled implementation.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,4 +1,4 @@
-//! What can be wrong with a store of logs and votes. It must never know who opened it.
+//! Errors of the Raft log store.
 
 use super::DiskError;
 

@@ -1,5 +1,4 @@
-//! Keys and values of the store: what each is called, how it is encoded, and its checksum. It must never know when they
-//! are written.
+//! The log store's on-disk layout: keys, value encoding and checksums.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

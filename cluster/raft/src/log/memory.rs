@@ -1,6 +1,6 @@
-//! A disk that is none: for a cluster of one without a data folder, whose log goes with its process.
+//! An in-memory disk for a single-node cluster without a data folder. Its log is lost when the process ends.
 //!
-//! It must never be what a node with peers keeps its votes on.
+//! A node with peers must never store its votes on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

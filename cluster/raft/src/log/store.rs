@@ -1,5 +1,4 @@
-//! The store as consensus sees it: opening, checking, appending, voting, truncating and purging. It must never know what
-//! a command means.
+//! The log store as openraft uses it: open, verify, append, vote, truncate and purge.
 
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};

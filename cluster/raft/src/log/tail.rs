@@ -1,7 +1,6 @@
-//! The newest items of the log as they were appended, so that what is replicated and applied next need not be read from the
-//! disk and decoded again.
+//! A cache of the newest log entries, so that replicating and applying them needs no disk read or decoding.
 //!
-//! It must never hold what is not durable, nor anything that was truncated.
+//! It holds only entries that are durable and have not been truncated.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,6 @@
-//! The thread that writes: it takes what is queued, writes it in order, flushes once and then acknowledges all of it.
+//! The log's writer thread: writes all queued jobs in order, flushes once, and then acknowledges them.
 //!
-//! A flush blocks for as long as the disk likes, which no thread of the runtime may do. This module must never know what
-//! the items are.
+//! It is a separate thread because a flush can block indefinitely, which a runtime thread must not do.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

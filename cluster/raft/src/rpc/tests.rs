@@ -1,4 +1,4 @@
-//! Messages of items: what is packed is unpacked, in as many messages as it takes, and anything else is an error.
+//! Tests that log entries round-trip, split over as many messages as needed, and that malformed messages are rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,4 @@
-//! Until when this node may serve as owner: written by who asks for tenures, read on the path of every entry. It must
-//! never know who grants.
+//! The expiry time of this node's tenure. The tenure service writes it, and every entry request reads it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,7 +1,6 @@
-//! The leader's desk: takes questions, runs rounds of the [`Grantor`] while this node leads, and says who is down.
+//! The leader's tenure service: queues requests, runs rounds of the [`Grantor`] while this node leads, and declares nodes down.
 //!
-//! Responsible for one grantor a leadership and for the order confirm, look at the state, grant. It must never know how
-//! leadership is confirmed.
+//! Each period of leadership has its own grantor. A round confirms leadership, then reads the state, then grants, in that order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

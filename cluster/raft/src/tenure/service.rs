@@ -1,6 +1,6 @@
-//! Tenures in the running node: asks for them, publishes them, and comes back when the node was called down.
+//! Each node's tenure service: renews the tenure in time, publishes it, and asks to be marked up again after being marked down.
 //!
-//! Responsible for asking in time, and for knowing how old this node's metadata may be. It must never know entries.
+//! It also tracks how stale this node's metadata may be.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Tenures over real consensus and a network with faults.
+//! Tests of tenures over real Raft and a faulty network.
 
 use std::sync::Arc;
 use std::time::Duration;

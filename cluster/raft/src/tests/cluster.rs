@@ -1,4 +1,4 @@
-//! Commands through whole clusters: from any node, through the loss of leaders, and after restarts.
+//! Tests of commands in whole clusters: proposed from any node, across leader failures, and after restarts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Disks that refuse, forget and lie: errors are typed, and nothing is acknowledged that a power cut would take.
+//! Tests with faulty disks: errors are typed, and no acknowledged write can be lost in a power cut.
 
 use std::collections::BTreeMap;
 use std::io;

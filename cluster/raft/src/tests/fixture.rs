@@ -1,5 +1,4 @@
-//! Whole nodes, as far as consensus and tenures go, in one process, and a network between them that can be cut one way,
-//! both ways, and slowed down.
+//! Test nodes that run Raft and tenures in one process, on a network that can be slowed down or cut in one or both directions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

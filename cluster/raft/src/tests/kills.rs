@@ -1,7 +1,7 @@
-//! A child that appends and votes is killed again and again; what it was told to be durable must be there.
+//! Repeatedly kills a child process that appends and votes, and checks that everything acknowledged as durable is still there.
 //!
-//! A killed process leaves its writes in the system's cache, so this proves order and recovery, not that the disk was
-//! flushed: the disk that forgets, in `faults`, proves that.
+//! A killed process leaves its writes in the page cache, so this tests ordering and recovery, not flushing. The disk in `faults`
+//! that drops unflushed writes tests that.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Members come, go, lag and lose their disks.
+//! Tests of members that join, leave, lag and lose their disks.
 
 use std::sync::Arc;
 use std::time::Duration;

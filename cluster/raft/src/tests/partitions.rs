@@ -1,4 +1,4 @@
-//! Networks that carry one way, or around a corner: somebody leads within a bound, and never two at once.
+//! Tests of one-way and partial partitions: a leader is elected within a bound, and there are never two at once.
 
 use std::time::Duration;
 

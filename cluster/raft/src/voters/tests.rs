@@ -1,4 +1,4 @@
-//! The reconciler's decisions, told and drawn. It must never run consensus.
+//! Example-based and property tests of the choice of voters, without running Raft.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Tokens and quotas on a node alone, and on members that must all know.
+//! Tests of tokens and quotas on a single node, and of their propagation to all members.
 
 use ultrakv_actors::{Node, NodePlan};
 use ultrakv_cache::Budget;

@@ -1,4 +1,4 @@
-//! Why an operation on the cluster was not carried out, and what can be done about it.
+//! Errors of cluster operations, with their codes and hints.
 
 use ultrakv_actors::RequestError;
 use ultrakv_cluster_protocol::metadata::{JobId, JobState, MemberState, Refusal};

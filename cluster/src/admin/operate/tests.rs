@@ -1,4 +1,4 @@
-//! A cluster of one answers operators, and reports and errors are what they are said to be.
+//! Tests of cluster operations on a single node, and of their reports and errors.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Pins of a node alone, which takes the same path as many: agreed on, kept by whoever has the block, and ended.
+//! Tests of committing, applying and removing pins on a single node, which runs the same code as a larger cluster.
 
 use std::time::Duration;
 

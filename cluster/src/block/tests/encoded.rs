@@ -1,4 +1,4 @@
-//! Blocks that are stored encoded on one node and read through another: the same bits, or within what was accepted.
+//! Tests that a block stored encoded on one node reads back through another node exactly, or within the accepted error.
 
 use ultrakv_actors::{Encoding, Quality};
 use ultrakv_cache::{Codec, PolicyKind};

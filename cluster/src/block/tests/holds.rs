@@ -1,4 +1,4 @@
-//! Pins, removal and leases across holders, and that domains stay apart.
+//! Tests of pins, removal and leases across holders, and of isolation between domains.
 
 use ultrakv_actors::RequestError;
 use ultrakv_cache::PinOutcome;

@@ -1,4 +1,4 @@
-//! Requests that no honest node sends, and more of them than one node may.
+//! Tests of malformed block requests, and of a peer that exceeds its request limit.
 
 use super::*;
 use crate::block::message::{BlockReadRequest, BlockWriteRequest, NAMES_MAX, Packed, pack_places};

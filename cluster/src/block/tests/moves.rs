@@ -1,4 +1,4 @@
-//! Repair after a loss, moves to new targets, drains; throttled, and going on after every interruption.
+//! Tests of repair after a node loss, moves to new targets and drains, including throttling and resuming after interruptions.
 
 use ultrakv_cache::{DomainPlace, EntryOwner, Quota};
 

@@ -1,4 +1,4 @@
-//! Fetching ahead from other nodes' memories: the prefetch actor of one node, its router's sink, the directory.
+//! Tests of prefetching from other nodes, through the prefetch actor, the router's sink and the directory.
 
 use ultrakv_actors::PrefetchReport;
 use ultrakv_cache::PLACEMENT_RUN_BLOCKS;

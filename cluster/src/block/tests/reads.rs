@@ -1,4 +1,4 @@
-//! Reading from other nodes: hedges, damage, corrections, copies at the second hit, one flight a block.
+//! Tests of remote reads: hedging, corruption, directory corrections, local copies on the second hit, and shared fetches.
 
 use futures::future::join_all;
 

@@ -1,4 +1,4 @@
-//! What the directory is told is what the shards hold, whatever becomes of batches and actors.
+//! Tests that the directory matches what the shards hold, despite failures of batches and actors.
 
 use proptest::prelude::*;
 use ultrakv_actors::BootId;

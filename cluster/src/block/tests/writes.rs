@@ -1,4 +1,4 @@
-//! Writing to other nodes: where blocks land, what is answered when, and what happens when a target does not take them.
+//! Tests of remote writes: where blocks are stored, when and how writes are acknowledged, and targets that refuse blocks.
 
 use ultrakv_actors::{PutError, RequestError};
 use ultrakv_cache::{DomainPlace, EntryOwner, PutRefusal, Quota};

@@ -1,7 +1,7 @@
-//! The replicas of the slots that live in one shard, in one life of it.
+//! The shard extension: holds the replicas of one shard's slots, for one incarnation of the shard.
 //!
-//! Everything happens within the shard's turn, so nothing waits: questions and notes come in windows, answers and notes go out
-//! at the end of the turn. It must never know which other shards there are.
+//! Everything runs within the shard's step, so nothing here waits. Requests and replication messages arrive in batches, and
+//! responses and outgoing messages are sent at the end of the step.
 
 #[cfg(test)]
 mod tests;

@@ -1,10 +1,8 @@
-//! What replicas say to each other, on the way between two nodes: many notes in one frame.
-//!
-//! Responsible for their form on the wire and for who may say what. It must never know what a note means.
+//! The wire format of replication messages (*notes*), which are batched into frames. A peer may send notes only in its own name.
 //!
 //! # Shape
-//! Kind `EntryNote`; header `{notes: u32}`; payload: as many notes as MessagePack, one behind the other. A note is at most as
-//! large as a replica's whole list (2 MiB) and some numbers.
+//! Kind `EntryNote`; header `{notes: u32}`; payload: that many notes as MessagePack, concatenated. A note is at most as large as
+//! a replica's whole write list (2 MiB) plus a few numbers.
 
 use std::io::Cursor;
 

@@ -1,11 +1,10 @@
-//! How fast slots move while clients ask.
+//! Paces slot moves on the owner's side, so that clients hardly notice them.
 //!
-//! Responsible for the owner's share of a move: a copy that only changes places begins at a bounded rate while there are
-//! questions, and slots change hands many at a time, so that those who ask hardly notice; and both as fast as they go while
-//! there are none. A copy that is missing never waits. It must never know which slots there are.
+//! Under client load, copies that only relocate a slot start at a bounded rate, and ownership is handed over for many slots at
+//! once. Without load, both run at full speed. A copy that restores a missing replica never waits.
 //!
-//! What is bounded is the part of everybody's time that a move takes: each slot takes about as much, so that is a rate. It is no
-//! lower than what is needed to be done in a minute, however many slots a shard has, and however long its turns are.
+//! The aim is to bound the share of time that a move takes. Each slot costs about the same, so the bound is a rate. It is never
+//! below the rate needed to finish within a minute, however many slots a shard has and however long its steps take.
 
 use ultrakv_cache::Now;
 

@@ -1,6 +1,4 @@
-//! Whom a shard's replicas owe an answer.
-//!
-//! It must never know what was asked, nor of what slot.
+//! The pending replies of a shard's replicas.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,5 @@
-//! Whose turn it is, of more slots than one turn sees to.
-//!
-//! Responsible for going round: every slot of a set has its turn, and none waits for another. It must never know what for.
+//! Round-robin selection of slots, for when a set has more than one step can handle. Every slot is reached, and none blocks
+//! another.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

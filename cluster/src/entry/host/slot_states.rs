@@ -1,6 +1,5 @@
-//! What this node knows of slots and lives: the latest word of each slot, whoever told it, and which of them a shard has not heard.
-//!
-//! It must never know what anybody makes of a word.
+//! This node's view of slots and incarnations: the latest state of each slot from any source, and the changes that each shard has
+//! not applied yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

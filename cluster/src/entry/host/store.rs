@@ -1,6 +1,4 @@
-//! One slot's committed entries, as they lie in the shard's table: the box of the slot's number, under domain and name.
-//!
-//! It must never know epochs, members, or other slots.
+//! One slot's committed entries in the shard's entry table: the box with the slot's number, keyed by domain and name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Drops what lies under retired domains, box by box, a bounded step at a time.
+//! Deletes the entries of retired domains, box by box, in bounded steps.
 //!
-//! Nobody can read it any more, so this only gives room back. It must never know why a domain was retired.
+//! They can no longer be read, so this only frees memory.
 
 use tokio::sync::oneshot;
 use ultrakv_actors::DomainTag;

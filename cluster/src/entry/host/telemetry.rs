@@ -1,4 +1,4 @@
-//! What is counted of a shard's replicas. It must never be read to decide something.
+//! The metrics of a shard's replicas.
 
 use metrics::{Gauge, gauge};
 use ultrakv_cluster_protocol::replica::Why;

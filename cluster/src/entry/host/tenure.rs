@@ -1,5 +1,4 @@
-//! Whether a replica may serve at this moment: by its node's tenure, and by what its node knows of the slot. It must never know what is
-//! served.
+//! Decides whether a replica may serve right now, from the node's tenure and the node's latest state of the slot.
 
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::Tenure;

@@ -1,7 +1,7 @@
-//! What clients did and saw, and whether one register a key could have answered so.
+//! Records the clients' operations, and checks that they are linearizable for each key.
 //!
-//! Versions name the order of writes, so nothing has to be searched: whatever ended before something else began must not show a
-//! later version than it, and two writes never the same. It must never know replicas.
+//! Versions give the order of writes, so no search is needed. An operation that ended before another began must not show a later
+//! version than it, and no two writes may have the same version.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! A network of channels: loses, repeats, delays and so reorders, as it is told. It must never read what it carries.
+//! A test network of channels that drops, duplicates, delays and thereby reorders messages, as configured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

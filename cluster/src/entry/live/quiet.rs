@@ -1,4 +1,4 @@
-//! Told stories on whole nodes: one thing at a time. It must never depend on luck.
+//! Scripted scenarios on whole nodes, one event at a time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,4 @@
-//! A register that stands in for Raft: one word at a time, told to everybody a little later. It must never decide anything but
-//! whether a change is valid.
+//! A register that stands in for Raft: applies one valid change at a time, and notifies all nodes after a short delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

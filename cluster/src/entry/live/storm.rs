@@ -1,4 +1,4 @@
-//! Clients on every node, and everything that can happen to nodes and lanes meanwhile. It must never be calm for long.
+//! A stress test: clients on every node, with continual node and network faults.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -1,4 +1,4 @@
-//! What doors ask about entries, and every way it can end. It must never know slots or nodes.
+//! The entry requests that the API layers make, and their results and errors.
 
 use bytes::Bytes;
 use ultrakv_actors::RequestError;

@@ -1,8 +1,8 @@
-//! A question for a slot's owner on its way between two nodes, and the answer. It must never know what they mean.
+//! The wire format of an entry request to a slot's owner, and of its response.
 //!
 //! # Shape
-//! Kind `Entry`; header `{slot, wait_ms}`; payload: the [`Request`] as MessagePack. The answer, kind `Answer`: header `{slot}`;
-//! payload: the [`Answer`] as MessagePack.
+//! Kind `Entry`; header `{slot, wait_ms}`; payload: the [`Request`] as MessagePack. The response has kind `Answer`; header
+//! `{slot}`; payload: the [`Answer`] as MessagePack.
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::{SLOT_COUNT, entry_slot};

@@ -1,4 +1,4 @@
-//! Frames on one connection, one after the other. It must never know what they are for.
+//! Reads and writes frames in sequence on one TCP connection.
 
 use std::io;
 use std::sync::Arc;

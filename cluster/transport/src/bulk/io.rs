@@ -1,4 +1,4 @@
-//! TCP sockets, with or without TLS around them. It must never know a frame.
+//! TCP sockets, with or without TLS.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;

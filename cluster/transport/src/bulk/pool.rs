@@ -1,6 +1,4 @@
-//! Connections to one peer, dialled as they are needed, used by one request at a time, kept for the next.
-//!
-//! It must never know what is asked.
+//! The connection pool for one peer. Connections are opened on demand, carry one request at a time, and are reused.
 
 use std::net::SocketAddr;
 use std::pin::Pin;

@@ -1,6 +1,4 @@
-//! Connections that peers dial: who may come in, and one request after the other on each.
-//!
-//! It must never know what is asked.
+//! The server side of the bulk transport: admits peers' connections, and serves one request at a time on each.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! The actor that keeps the library's node server, this node's report actor, and a session with each peer.
+//! The mesh actor: owns the `ractor_cluster` node server, this node's report actor, and a session with each peer.
 //!
-//! It must never be on the path of data. When it or anything under it fails, all sessions end and its next life begins
-//! them anew.
+//! It is never on the data path. If it or one of its children fails, all sessions end, and the restarted actor opens them again.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

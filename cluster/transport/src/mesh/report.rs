@@ -1,4 +1,4 @@
-//! The one actor that a node shows to others: it reports the node. It must never know what is in a report.
+//! The report actor: the only actor that a node exposes to its peers. It returns the node's report as opaque bytes.
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use ractor_cluster::RactorClusterMessage;

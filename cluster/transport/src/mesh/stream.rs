@@ -1,4 +1,4 @@
-//! Bytes of a session carried in frames. It must never know what the bytes are.
+//! Carries a mesh session's bytes in frames.
 
 use bytes::{Bytes, BytesMut};
 use ractor_cluster::{BoxRead, BoxWrite, ClusterBidiStream};

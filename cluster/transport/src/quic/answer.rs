@@ -1,6 +1,6 @@
-//! One request of a peer: read in its time, answered in its time, refused clearly when it is none.
+//! Serves one request from a peer, with timeouts for reading and handling it. A malformed request gets an explicit refusal.
 //!
-//! When nobody waits any more the answer is dropped where it waits. A panic of the responder ends its request alone.
+//! The handler is cancelled when the caller stops waiting. A panic in the responder fails only that request.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

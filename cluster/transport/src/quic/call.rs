@@ -1,4 +1,4 @@
-//! Asking a peer, on a stream of its own. It must never know what is asked.
+//! Sends a request to a peer, on a QUIC stream of its own.
 
 use std::sync::Arc;
 

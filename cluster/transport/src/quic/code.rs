@@ -1,4 +1,4 @@
-//! The numbers with which connections and streams end. A number once given is never given another meaning.
+//! The error codes with which connections and streams are closed. A code is never reused with another meaning.
 
 use quinn::{ConnectionError, VarInt};
 

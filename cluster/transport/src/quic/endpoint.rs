@@ -1,4 +1,4 @@
-//! The socket and the transport's settings. It must never know a peer.
+//! The QUIC endpoint's UDP socket and transport settings.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! This node's own connection to each peer: dialled when first needed, by one dialler, again after a pause.
+//! This node's outgoing connection to each peer: finds the peer's address, verifies its identity, and keeps the connection.
 //!
-//! Responsible for finding, proving and keeping it. It must never know what is sent.
+//! A connection is dialled on first use, by one task at a time, and again after a backoff if that fails.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

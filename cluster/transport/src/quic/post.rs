@@ -1,6 +1,6 @@
-//! Messages that need no answer: a bounded queue a peer, many frames a write, one stream a connection.
+//! One-way messages (*posts*): a bounded queue per peer, many frames per write, and one stream per connection.
 //!
-//! They arrive in order while the stream lives. It must never wait for a peer.
+//! They arrive in order as long as the stream lasts. Posting never waits for the peer.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
-//! Connections that peers dial: who may come in, how many, and what they may have under way.
-//!
-//! It must never know what is asked.
+//! The server side of the QUIC transport: admits peers' connections, and limits their number and their work in flight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

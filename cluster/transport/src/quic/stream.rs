@@ -1,4 +1,4 @@
-//! Frames on a QUIC stream, one after the other. It must never know what they are for.
+//! Reads and writes frames in sequence on a QUIC stream.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What the bulk lane carries between two good nodes, what it bounds, and whom it refuses meanwhile.
+//! Tests of the bulk transport: delivery between two nodes, limits, and refusal of bad peers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

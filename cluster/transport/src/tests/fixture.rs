@@ -1,4 +1,4 @@
-//! What the tests share: authorities, nodes with a lane, a responder that does as it is told.
+//! Shared test fixtures: certificate authorities, nodes with a transport, and a scripted responder.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

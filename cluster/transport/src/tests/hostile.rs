@@ -1,4 +1,5 @@
-//! Strangers, liars and noise on the QUIC port: each is refused clearly, while a good peer goes on.
+//! Tests that unknown peers, false identities and garbage on the QUIC port are refused explicitly, while a good peer is still
+//! served.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

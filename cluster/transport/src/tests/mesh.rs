@@ -1,4 +1,4 @@
-//! The mesh between processes, since the library's names and groups belong to the process.
+//! Tests of the mesh between separate processes, since the names and groups of `ractor_cluster` are process-wide.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, ErrorKind, Read as _};

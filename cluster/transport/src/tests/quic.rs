@@ -1,4 +1,4 @@
-//! What the QUIC lane carries between two good nodes, and what it bounds.
+//! Tests of the QUIC transport between two nodes: delivery and limits.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Certificates that open no lane: of another authority, out of date, of a client, of another cluster, or none.
+//! Tests that a peer is refused if its certificate is missing, out of date, a client's, or from another authority or cluster.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What can be wrong with certificates and their files. It must never know who wanted them.
+//! Errors of certificates and their files.
 
 use std::io;
 use std::path::PathBuf;

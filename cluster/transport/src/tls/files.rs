@@ -1,7 +1,7 @@
-//! Certificates in folders: written for their owner alone, loaded only when they fit together.
+//! Certificate folders: keys are written for their owner only, and files are loaded only if they match each other.
 //!
-//! It must never know a socket. An authority's folder holds `ca.pem` and `ca.key`, a node's `ca.pem`, `node.pem` and
-//! `node.key`; the authority's key belongs on no node.
+//! An authority's folder holds `ca.pem` and `ca.key`. A node's folder holds `ca.pem`, `node.pem` and `node.key`. The authority's
+//! key does not belong on any node.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};

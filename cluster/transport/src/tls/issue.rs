@@ -1,4 +1,4 @@
-//! Makes authorities and certificates. It must never touch a file.
+//! Creates certificate authorities and certificates, in memory.
 
 use std::time::Duration;
 

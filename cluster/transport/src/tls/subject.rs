@@ -1,4 +1,4 @@
-//! The names that certificates carry. It must never know how a certificate was checked.
+//! The subject names in certificates.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Folders that do not fit together, each with its own error. Connections are tested beside the lanes.
+//! Tests that each inconsistent certificate folder gives its own error. Connections are tested with the transports.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,6 +1,6 @@
-//! Checks a peer while the connection is made: signed by the authority, valid now, and a node of this cluster.
+//! Verifies a peer's certificate during the handshake: signed by the authority, currently valid, and for a node of this cluster.
 //!
-//! It must never believe a host name: those change, ids do not.
+//! Host names are ignored, because they change and node ids do not.
 
 use std::sync::Arc;
 

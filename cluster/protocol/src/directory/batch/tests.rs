@@ -1,4 +1,4 @@
-//! What is written is read, and nothing else is.
+//! Tests that batches round-trip and that all other bytes are rejected.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Whatever waits, is merged or is dropped: what the directory lists in the end is what the shard said.
+//! Tests that the directory ends up listing what the shard reported, however changes are delayed, merged or dropped.
 
 use std::collections::BTreeMap;
 

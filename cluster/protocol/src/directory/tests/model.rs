@@ -1,5 +1,5 @@
-//! Random histories: the directory answers as a map of maps would, its replicas agree, and so does one made of a
-//! snapshot.
+//! Property tests with random histories: the directory behaves like a map of maps, and its replicas agree, including one restored
+//! from a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 

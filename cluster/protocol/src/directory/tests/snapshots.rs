@@ -1,4 +1,4 @@
-//! Snapshots: the same directory comes out, and nothing else does whatever the bytes are.
+//! Tests that a snapshot restores the same directory, and that corrupt bytes never yield a different one.
 
 use proptest::prelude::*;
 use xxhash_rust::xxh3::xxh3_64;

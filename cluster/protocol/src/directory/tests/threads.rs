@@ -1,4 +1,4 @@
-//! Readers on threads of their own while batches are applied and pictures taken.
+//! Tests with concurrent reader threads while batches are applied and snapshots are taken.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;

@@ -1,4 +1,4 @@
-//! When a slot's record may change, and what the end of a life does to it. It must never know why a replica asks.
+//! The rules for changing a slot's record, and the effect on it when an incarnation ends.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
-//! The slots as pieces of a snapshot, and back from bytes that may be anything.
-//!
-//! Responsible for the form. It must never know where pieces are stored, nor which members there are.
+//! Encodes the slot map as snapshot pieces, and decodes it from untrusted bytes.
 //!
 //! ```text
 //! piece:   plan u64 · revision u64 · 1 024 records, in order            all little-endian

@@ -1,4 +1,4 @@
-//! A part of a plan as bytes: the nodes once, then a small number a copy. It must never know how a plan is made.
+//! The compact encoding of a part of a plan: the list of nodes once, then a small index for each copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

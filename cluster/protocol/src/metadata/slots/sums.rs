@@ -1,7 +1,7 @@
-//! What all slots come to, kept up with every change: a look at every slot takes milliseconds, and whoever leads, reports or
-//! probes wants these numbers many times a second while slots move.
+//! Totals over all slots, updated incrementally with every change.
 //!
-//! They follow from the records alone, so nobody writes them down. It must never know why a record changes.
+//! A scan of all slots takes milliseconds, and the leader, status reports and probes need the totals many times a second while
+//! slots move. They are derived from the records and are not persisted.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Jobs go on for who knows their last change, stop when asked, and are forgotten when there are too many.
+//! Tests of job records: compare-and-set updates, cancellation, and removal when there are too many.
 
 use super::*;
 

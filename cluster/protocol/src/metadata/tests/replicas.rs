@@ -1,4 +1,4 @@
-//! Generated commands on two replicas, one of which goes through a snapshot; and bytes that nobody wrote.
+//! Property tests that run generated commands on two replicas, one of which goes through a snapshot, and decode arbitrary bytes.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,5 @@
-//! Slots change for who knows their epoch, and lose the members whose life is over; at random, against the rules.
+//! Tests that slot changes need the current epoch and that ended incarnations leave their sets, including random tests of the
+//! invariants.
 
 use std::sync::Arc;
 

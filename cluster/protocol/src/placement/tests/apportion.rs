@@ -1,4 +1,5 @@
-//! Parts by weight: the whole, within bounds, and no pair of them that a swap would make fairer by more than one.
+//! Tests of weighted apportionment: the parts sum to the total, respect their bounds, and no swap makes a pair fairer by more
+//! than one.
 
 use super::super::quota::{Claim, apportion};
 use super::*;

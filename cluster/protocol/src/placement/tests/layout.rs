@@ -1,4 +1,4 @@
-//! A plan on its way through the log, and what people are told meanwhile.
+//! Tests of staging a plan through the log, and of the layout that is reported meanwhile.
 
 use ultrakv_wire::{BootId, Incarnation};
 

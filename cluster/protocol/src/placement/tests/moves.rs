@@ -1,4 +1,4 @@
-//! What a plan moves, told apart from the one before it.
+//! Test helper that computes the moves between a plan and its predecessor.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Leaders change in the middle of jobs: whoever leads goes on from what the metadata say.
+//! Tests of leader changes during jobs: each new leader continues from the metadata.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A node that starts again in the middle of a drain, or after it: what was asked for still holds.
+//! Tests that a drain stays in effect when its node restarts during or after it.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A rebalance that is cancelled stops where it is.
+//! Tests that a cancelled rebalance leaves the slots where they are.
 
 use super::*;
 

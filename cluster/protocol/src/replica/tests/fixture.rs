@@ -1,5 +1,5 @@
-//! A small cluster in memory: replicas, a register of Raft's words, a wire that the test empties as it likes, and an
-//! oracle that knows every write that any replica ever committed. It must never decide by itself what happens next.
+//! An in-memory test cluster: replicas, a register that stands in for Raft, a message queue, and an oracle of every write that
+//! any replica has committed. The test decides every step.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

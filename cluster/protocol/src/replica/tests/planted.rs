@@ -1,5 +1,4 @@
-//! The order of reading and asking for the tenure; and, with the feature `sabotage`, that the oracle sees planted bugs.
-//! It must never know how a bug is planted.
+//! Tests that the tenure is checked after a read and, with the `sabotage` feature, that the oracle detects injected bugs.
 
 use std::cell::Cell;
 use std::rc::Rc;

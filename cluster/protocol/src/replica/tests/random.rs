@@ -1,4 +1,4 @@
-//! Any order of anything, then a calm in which all must come right. It must never know which order is likely.
+//! Property tests: events in a random order, then a fault-free period in which the replicas must converge.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Told stories: one situation each, from beginning to end. It must never leave an order to chance.
+//! Scripted replication scenarios, each with a fixed order of events.
 
 use super::fixture::{TIMING, TestCluster, key, put};
 use crate::replica::*;

@@ -1,5 +1,4 @@
-//! The replicas of one shard without a shard around them: what a turn takes up, and what it leaves. It must never depend on
-//! time.
+//! Tests of the shard extension without a shard actor or timers: which work a step does, and which it defers.
 
 use std::time::Duration;
 
