@@ -36,7 +36,7 @@ use ultrakv_gateway_core::auth::Access;
 use ultrakv_gateway_core::outbound::Outbound;
 use utoipa::ToSchema;
 
-use self::delivery::{Courier, DELIVERY, Order, Recipient, Tried};
+use self::delivery::{DELIVERY, DeliveryOrder, DeliveryWorker, Recipient, RetryState};
 use self::registry::{Registered, Registry, TaskEvent};
 use crate::task::{
     Card, FileCard, LOOK_EVERY, Listener, NewTask, RUNNING_SERVICE_MAX, Status, TaskError, TaskId,
@@ -155,11 +155,11 @@ impl Webhooks {
         // Without the audit log: a node that stops waits until nobody has it any more.
         let access = access.clone().told(Audit::default());
         let doors = (outbound.clone(), access);
-        let courier: Arc<dyn Work> = Arc::new(Courier::new(doors, registry.clone(), around));
+        let worker: Arc<dyn Work> = Arc::new(DeliveryWorker::new(doors, registry.clone(), around));
         let plan = |store| TasksPlan {
             cluster: cluster.clone(),
             store,
-            works: vec![Arc::clone(&courier)],
+            works: vec![Arc::clone(&worker)],
             listener: None,
             entry_bytes_max: settings.cache.entry_bytes_max / ENTRIES_PART,
             // Each service has its own places, so that receivers that keep us waiting hold up no other's messages.
@@ -247,7 +247,7 @@ impl WebhookReport {
         let found = store.list(&self.service, &wanted, deadline).await?;
         for card in &found.cards {
             let saved = store.saved(&self.service, card, deadline).await?;
-            let tried = Tried::read(saved.as_deref());
+            let tried = RetryState::read(saved.as_deref());
             self.deliveries.push(DeliveryReport::new(card, &tried));
         }
         // Names are in the order of time.
@@ -270,7 +270,7 @@ impl From<&Registered> for RegisteredReport {
 }
 
 impl DeliveryReport {
-    fn new(card: &Card, tried: &Tried) -> Self {
+    fn new(card: &Card, tried: &RetryState) -> Self {
         let about = |name: &str| card.about.get(name).and_then(Value::as_str);
         let refused = tried.last_error.clone();
         let next_ms = tried.next_ms.filter(|_| card.status == Status::Queued);
@@ -328,7 +328,7 @@ impl Webhooks {
             Recipient::Target(_) => (&self.to_targets, None),
             Recipient::Webhook(id) => (&self.to_registered, Some(*id)),
         };
-        let order = Order {
+        let order = DeliveryOrder {
             to,
             body: body.to_owned(),
         };

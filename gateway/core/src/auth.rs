@@ -37,7 +37,7 @@ use ultrakv_config::ADMIN_SERVICE;
 use crate::problem::Problem;
 use crate::server::Peer;
 
-pub(crate) use self::access::Proofs;
+pub(crate) use self::access::CredentialSources;
 pub use self::access::{Access, Asked};
 pub use self::credential::API_KEY;
 pub use self::credential::is_for_us;

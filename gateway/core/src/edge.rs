@@ -123,7 +123,7 @@ pub(crate) async fn edge(State(edge): State<Edge>, mut request: Request, next: N
 
     let status = response.status();
     if is_audited || is_refusal(&response) {
-        let about = About {
+        let about = AuditedRequest {
             door: edge.door,
             method,
             route: &route,
@@ -161,8 +161,8 @@ pub(crate) async fn edge(State(edge): State<Edge>, mut request: Request, next: N
     response
 }
 
-/// What an audited request was.
-struct About<'r> {
+/// The request that an audit record describes.
+struct AuditedRequest<'r> {
     door: Door,
     method: &'static str,
     route: &'r str,
@@ -170,7 +170,7 @@ struct About<'r> {
     at_unix_ms: u64,
 }
 
-impl<'r> About<'r> {
+impl<'r> AuditedRequest<'r> {
     /// What is written down of it, with what the layers inside found out.
     fn record(&self, response: &'r Response) -> Record<'r> {
         let status = response.status();

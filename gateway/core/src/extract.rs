@@ -15,7 +15,7 @@ use futures::StreamExt;
 use serde::de::DeserializeOwned;
 
 use crate::auth::signature;
-use crate::limits::{BodyGate, BodyRoom, discard};
+use crate::limits::{BodyGate, BodyReservation, discard};
 use crate::problem::Problem;
 
 pub use self::document::Document;
@@ -40,7 +40,7 @@ pub struct Body {
     pub bytes: Bytes,
     /// The share of the door's memory they take while the handler works on them.
     #[expect(dead_code, reason = "held for its end, never read")]
-    room: BodyRoom,
+    room: BodyReservation,
 }
 
 impl<S: Send + Sync> FromRequest<S> for Body {

@@ -17,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 /// Between two looks at the files, which are few and small.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// What a file held: a digest, or the kind of error that reading it gave.
-type Print = Result<[u8; 32], io::ErrorKind>;
+/// A file's digest, or the kind of error that reading it gave.
+type Fingerprint = Result<[u8; 32], io::ErrorKind>;
 
 /// A value that follows its files.
 pub(crate) struct Followed<T> {
@@ -27,12 +27,12 @@ pub(crate) struct Followed<T> {
     files: Vec<PathBuf>,
     made: ArcSwap<T>,
     make: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
-    seen: Mutex<Vec<Print>>,
+    seen: Mutex<Vec<Fingerprint>>,
 }
 
-/// What a look at the files came to.
+/// The result of checking the files for changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Look {
+pub(crate) enum ReloadOutcome {
     /// They are as they were.
     Same,
     /// What they make now is in use.
@@ -81,22 +81,22 @@ impl<T: Send + Sync + 'static> Followed<T> {
     }
 
     /// Looks at the files, and makes it anew when they changed.
-    pub(crate) fn look(&self) -> Look {
+    pub(crate) fn look(&self) -> ReloadOutcome {
         let mut seen = self.seen.lock();
         let now = prints(&self.files);
         if *seen == now {
-            return Look::Same;
+            return ReloadOutcome::Same;
         }
         *seen = now;
         match (self.make)() {
             Ok(made) => {
                 self.made.store(Arc::new(made));
                 tracing::info!(setting = self.key, "reloaded the changed files");
-                Look::Changed
+                ReloadOutcome::Changed
             }
             Err(error) => {
                 tracing::error!(setting = self.key, %error, "the changed files are invalid; keeping the previous contents");
-                Look::Refused
+                ReloadOutcome::Refused
             }
         }
     }
@@ -127,7 +127,7 @@ impl<T> fmt::Debug for Followed<T> {
     }
 }
 
-fn prints(files: &[PathBuf]) -> Vec<Print> {
+fn prints(files: &[PathBuf]) -> Vec<Fingerprint> {
     let print = |path: &PathBuf| match fs::read(path) {
         Ok(bytes) => Ok(*blake3::hash(&bytes).as_bytes()),
         Err(error) => Err(error.kind()),
@@ -151,16 +151,16 @@ mod tests {
             text.parse().map_err(|_| "no number".to_owned())
         };
         let number = Followed::new("test", vec![path.clone()], make).expect("a number");
-        assert_eq!((number.look(), *number.now()), (Look::Same, 1));
+        assert_eq!((number.look(), *number.now()), (ReloadOutcome::Same, 1));
         write("2");
-        assert_eq!((number.look(), *number.now()), (Look::Changed, 2));
+        assert_eq!((number.look(), *number.now()), (ReloadOutcome::Changed, 2));
         write("two");
-        assert_eq!((number.look(), *number.now()), (Look::Refused, 2));
-        assert_eq!((number.look(), *number.now()), (Look::Same, 2));
+        assert_eq!((number.look(), *number.now()), (ReloadOutcome::Refused, 2));
+        assert_eq!((number.look(), *number.now()), (ReloadOutcome::Same, 2));
         fs::remove_file(&path).expect("removed");
-        assert_eq!((number.look(), *number.now()), (Look::Refused, 2));
+        assert_eq!((number.look(), *number.now()), (ReloadOutcome::Refused, 2));
         write("3");
-        assert_eq!((number.look(), *number.now()), (Look::Changed, 3));
+        assert_eq!((number.look(), *number.now()), (ReloadOutcome::Changed, 3));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use ultrakv_actors::clock::Clock;
 use crate::audit::Record;
 use crate::auth::{Access, Caller, Door, Verb};
 use crate::limits::Limits;
-use crate::limits::quota::Tab;
+use crate::limits::quota::ByteMeter;
 use crate::limits::rate::RateGate;
 use crate::problem::Problem;
 
@@ -40,7 +40,7 @@ pub struct Gate {
 
 /// An admitted request. It counts as in progress until this is dropped, and its bytes are charged then.
 pub struct Admitted {
-    tab: Option<Tab>,
+    tab: Option<ByteMeter>,
     _permit: OwnedSemaphorePermit,
 }
 

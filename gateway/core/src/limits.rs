@@ -70,9 +70,9 @@ pub(crate) struct BodyGate {
     memory: Arc<Semaphore>,
 }
 
-/// Room in memory that a body takes; gives it back when dropped.
+/// Memory reserved for a body; released on drop.
 #[derive(Debug)]
-pub(crate) struct BodyRoom {
+pub(crate) struct BodyReservation {
     gate: BodyGate,
     permit: Option<OwnedSemaphorePermit>,
     units_held: usize,
@@ -212,7 +212,7 @@ pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) ->
         Err(_) => body_too_slow().into_response(),
     };
     response.map(|body| {
-        Body::new(PlacedBody {
+        Body::new(PermitBody {
             body,
             _place: place,
         })
@@ -239,8 +239,8 @@ impl BodyGate {
     }
 
     /// Room for a body that is about to be read.
-    pub(crate) const fn room(self) -> BodyRoom {
-        BodyRoom {
+    pub(crate) const fn room(self) -> BodyReservation {
+        BodyReservation {
             gate: self,
             permit: None,
             units_held: 0,
@@ -248,7 +248,7 @@ impl BodyGate {
     }
 }
 
-impl BodyRoom {
+impl BodyReservation {
     /// Makes room for a body that has grown to `bytes`.
     ///
     /// # Errors
@@ -365,13 +365,13 @@ impl HttpBody for WatchedBody {
     }
 }
 
-/// An answer's body that holds its request's place until it is sent.
-struct PlacedBody {
+/// A response body that holds its request's permit until it is sent.
+struct PermitBody {
     body: Body,
     _place: Option<OwnedSemaphorePermit>,
 }
 
-impl HttpBody for PlacedBody {
+impl HttpBody for PermitBody {
     type Data = Bytes;
     type Error = axum::Error;
 

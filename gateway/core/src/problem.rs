@@ -30,12 +30,12 @@ pub const PROBLEM_JSON: &str = "application/problem+json";
 #[derive(Debug, Clone)]
 pub struct Problem(
     // Boxed, because a problem is rare and the `Result` it may be in is not.
-    Box<Facts>,
+    Box<ProblemFields>,
 );
 
-/// What is known of a problem.
+/// The contents of a problem.
 #[derive(Debug, Clone)]
-struct Facts {
+struct ProblemFields {
     status: StatusCode,
     code: &'static str,
     detail: String,
@@ -134,7 +134,7 @@ impl Problem {
     /// A problem with the given status, stable code and description of this very occurrence.
     #[must_use]
     pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
-        Self(Box::new(Facts {
+        Self(Box::new(ProblemFields {
             status,
             code,
             detail: detail.into(),

@@ -54,26 +54,26 @@ impl ractor::Message for GatewayMessage {}
 #[derive(Debug)]
 pub(crate) struct GatewayActor;
 
-/// Its memory.
+/// The actor's state.
 #[derive(Debug)]
-pub(crate) struct Desk {
+pub(crate) struct QueueState {
     admission: Admission,
     queue: Queue<Waiter>,
 }
 
 impl Actor for GatewayActor {
     type Msg = GatewayMessage;
-    type State = Desk;
+    type State = QueueState;
     type Arguments = Admission;
 
     async fn pre_start(
         &self,
         myself: ActorRef<GatewayMessage>,
         admission: Admission,
-    ) -> Result<Desk, ActorProcessingErr> {
+    ) -> Result<QueueState, ActorProcessingErr> {
         // What arrives before we run waits in the mailbox.
         admission.opened_by(myself);
-        Ok(Desk {
+        Ok(QueueState {
             admission,
             queue: Queue::new(),
         })
@@ -83,26 +83,26 @@ impl Actor for GatewayActor {
         &self,
         _myself: ActorRef<GatewayMessage>,
         message: GatewayMessage,
-        desk: &mut Desk,
+        state: &mut QueueState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             GatewayMessage::Admit(ticket, waiter) => {
-                desk.admission.receive(&mut desk.queue, ticket, waiter);
+                state.admission.receive(&mut state.queue, ticket, waiter);
             }
             GatewayMessage::Recheck => {}
             #[cfg(test)]
             GatewayMessage::Panic => panic!("told to panic"),
         }
-        desk.admission.grant(&mut desk.queue);
+        state.admission.grant(&mut state.queue);
         Ok(())
     }
 
     async fn post_stop(
         &self,
         myself: ActorRef<GatewayMessage>,
-        desk: &mut Desk,
+        state: &mut QueueState,
     ) -> Result<(), ActorProcessingErr> {
-        desk.admission.closed(&myself);
+        state.admission.closed(&myself);
         Ok(())
     }
 }

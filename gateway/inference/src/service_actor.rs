@@ -52,9 +52,9 @@ pub struct ServiceStats {
     pub routes: BTreeMap<&'static str, u64>,
 }
 
-/// How one request ended, for its service's figures.
+/// How one request ended, for its service's statistics.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Ended {
+pub(crate) enum RequestOutcome {
     /// With an answer.
     Answered {
         cache: CacheUse,
@@ -81,7 +81,7 @@ pub struct Visit {
 #[derive(Debug)]
 pub(crate) enum ServiceMessage {
     /// A request ended.
-    Ended(Ended),
+    Ended(RequestOutcome),
     /// A request to the service's own routes ended.
     Visited(Visit),
     /// Somebody wants the figures.
@@ -94,12 +94,12 @@ impl ractor::Message for ServiceMessage {}
 #[derive(Debug, Clone, Default)]
 pub struct Services {
     actors: Arc<ArcSwap<BTreeMap<String, ActorRef<ServiceMessage>>>>,
-    terms: Arc<BTreeMap<String, ServiceTerms>>,
+    terms: Arc<BTreeMap<String, ServiceLimits>>,
 }
 
-/// What the settings say about one service.
+/// The configured limits of one service.
 #[derive(Debug)]
-struct ServiceTerms {
+struct ServiceLimits {
     /// Places for requests to its own routes.
     free: Arc<Semaphore>,
     places_max: usize,
@@ -117,7 +117,7 @@ impl Services {
             let max = max.unwrap_or(settings.limits.requests_concurrent_max);
             let places_max = usize::try_from(max).unwrap_or(usize::MAX);
             let places_max = places_max.min(Semaphore::MAX_PERMITS);
-            let terms = ServiceTerms {
+            let terms = ServiceLimits {
                 free: Arc::new(Semaphore::new(places_max)),
                 places_max,
                 response_ttl: service
@@ -176,7 +176,7 @@ impl Services {
 
     /// Tells a service how one of its requests ended. Between two lives of its actor the figure is
     /// lost, as all figures of a life are with it.
-    pub(crate) fn ended(&self, service: &str, ended: Ended) {
+    pub(crate) fn ended(&self, service: &str, ended: RequestOutcome) {
         if let Some(actor) = self.actors.load().get(service) {
             let _dead = actor.cast(ServiceMessage::Ended(ended));
         }
@@ -219,11 +219,11 @@ impl ServiceStats {
         }
     }
 
-    fn add(&mut self, ended: Ended) {
+    fn add(&mut self, ended: RequestOutcome) {
         self.requests += 1;
         match ended {
-            Ended::Failed => self.errors += 1,
-            Ended::Answered {
+            RequestOutcome::Failed => self.errors += 1,
+            RequestOutcome::Answered {
                 cache,
                 reused,
                 computed,

@@ -20,7 +20,7 @@ use ultrakv_gateway_kv::name;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use self::answer::{Homes, PolicyAnswer, StandingAnswer};
+use self::answer::{ArenaServices, PolicyAnswer, StandingAnswer};
 use crate::state::AppState;
 
 /// Blocks told of each shard when nobody says how many: a screenful.
@@ -84,7 +84,7 @@ async fn policy(
             .param("next"));
     }
     let reports = state.cluster.policies(next, deadline).await?;
-    let homes = Homes::of(&state.cluster);
+    let homes = ArenaServices::of(&state.cluster);
     Ok(Json(PolicyAnswer::new(&state.settings, &homes, reports)))
 }
 
@@ -150,7 +150,7 @@ async fn explain_block(
 ) -> Result<Option<StandingAnswer>, Problem> {
     let found = state.cluster.explain(key, deadline).await?;
     Ok(found.map(|(shard, standing)| {
-        StandingAnswer::of_block(&Homes::of(&state.cluster), shard, &standing)
+        StandingAnswer::of_block(&ArenaServices::of(&state.cluster), shard, &standing)
     }))
 }
 

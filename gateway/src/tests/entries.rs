@@ -3,12 +3,12 @@
 use reqwest::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::fixture::{Served, serve};
+use super::fixture::{Fixture, serve};
 
 const ENTRY: &str = "/v1/kv/entries/tasks%2F7";
 
 async fn put(
-    served: &Served,
+    served: &Fixture,
     query: &str,
     condition: Option<(&str, &str)>,
     value: &str,

@@ -18,15 +18,15 @@ pub(super) const PROCESS: &str = "/api/v1/kv-cache/process";
 /// A generation of so many tokens is not over before a test has done what it wants to do meanwhile.
 pub(super) const LONG: u32 = 10_000;
 
-/// A served node.
-pub(super) struct Served {
+/// A node with its gateway, and an HTTP client.
+pub(super) struct Fixture {
     pub(super) node: Node,
     gateway: Gateway,
     client: reqwest::Client,
 }
 
 /// Starts a node with these changes to the default settings.
-pub(super) async fn serve(change: impl FnOnce(&mut Settings)) -> Served {
+pub(super) async fn serve(change: impl FnOnce(&mut Settings)) -> Fixture {
     let mut settings = Settings::default();
     settings.http.bind = ports::loopback(0);
     settings.admin.bind = ports::loopback(0);
@@ -80,14 +80,14 @@ pub(super) async fn serve(change: impl FnOnce(&mut Settings)) -> Served {
     let client = reqwest::Client::builder()
         .pool_max_idle_per_host(0)
         .no_proxy();
-    Served {
+    Fixture {
         node,
         gateway,
         client: client.build().expect("a client"),
     }
 }
 
-impl Served {
+impl Fixture {
     pub(super) fn get(&self, path: &str) -> RequestBuilder {
         self.client
             .get(format!("http://{}{path}", self.gateway.http()))

@@ -3,7 +3,7 @@
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 
-use super::fixture::{LONG, Served, events, read, serve};
+use super::fixture::{Fixture, LONG, events, read, serve};
 
 const CHAT: &str = "/v1/chat/completions";
 const COMPLETIONS: &str = "/v1/completions";
@@ -18,7 +18,7 @@ fn talk(question: &str) -> Value {
     })
 }
 
-async fn chat(served: &Served, body: &Value) -> Value {
+async fn chat(served: &Fixture, body: &Value) -> Value {
     let (status, answer) = read(served.post(CHAT, body)).await;
     assert_eq!(status, StatusCode::OK, "{answer}");
     answer

@@ -5,7 +5,7 @@ use std::time::Duration;
 use reqwest::{RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 
-use super::fixture::{LONG, PROCESS, Served, WITHIN, events, read, serve};
+use super::fixture::{Fixture, LONG, PROCESS, WITHIN, events, read, serve};
 
 const TEXT: &str = "The archive of the long river keeps every letter that was ever sent along it.";
 
@@ -22,11 +22,11 @@ fn metadata<'a>(answer: &'a Value, field: &str) -> &'a Value {
 }
 
 /// Starts a long streamed generation and returns once its first text is there.
-async fn begin_long(served: &Served, text: &str) -> reqwest::Response {
+async fn begin_long(served: &Fixture, text: &str) -> reqwest::Response {
     begin(served, text, LONG).await
 }
 
-async fn begin(served: &Served, text: &str, max_length: u32) -> reqwest::Response {
+async fn begin(served: &Fixture, text: &str, max_length: u32) -> reqwest::Response {
     let body = json!({"text": text, "max_length": max_length, "temperature": 0, "stream": true});
     let mut answer = served.post(PROCESS, &body).send().await.expect("an answer");
     assert_eq!(answer.status(), StatusCode::OK);

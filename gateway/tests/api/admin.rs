@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use reqwest::Method;
 use ultrakv_config::{Origin, Warning};
 
-use crate::fixture::{House, failure, json, send, settings};
+use crate::fixture::{Fixture, failure, json, send, settings};
 
 /// Checks a text in Prometheus' format as far as a scrape would, and gives the names of its families.
 fn families(text: &str) -> BTreeSet<String> {
@@ -44,14 +44,14 @@ fn families(text: &str) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn metrics_have_our_names_and_the_documented_ones() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     // The client keeps its connection open, and it is counted.
-    let healthy = send(house.http(Method::GET, "/health")).await;
+    let healthy = send(fixture.http(Method::GET, "/health")).await;
     assert_eq!(
         healthy.text().await.expect("a body"),
         "{\"status\":\"healthy\"}"
     );
-    let answer = send(house.admin(Method::GET, "/metrics")).await;
+    let answer = send(fixture.admin(Method::GET, "/metrics")).await;
     assert_eq!(
         answer.headers()["content-type"],
         "text/plain; version=0.0.4; charset=utf-8"
@@ -90,7 +90,7 @@ async fn metrics_have_our_names_and_the_documented_ones() {
     assert!(text.contains("ultrakv_ready 1\n"));
     assert!(text.contains("system_active_connections 1\n"), "{text}");
     assert!(text.contains(&format!("kv_cache_memory_limit_bytes {}\n", 64 << 20)));
-    let summary = send(house.admin(Method::GET, "/metrics/summary")).await;
+    let summary = send(fixture.admin(Method::GET, "/metrics/summary")).await;
     let summary = summary.text().await.expect("the summary");
     assert!(
         summary.starts_with("ready | 0 requests") && summary.lines().count() == 1,
@@ -107,7 +107,7 @@ async fn health_is_short_and_readiness_tells_its_checks_when_asked() {
         message: "blocks are stored as they are".to_owned(),
         hint: None,
     };
-    let house = House::try_open(settings(), vec![warning])
+    let fixture = Fixture::try_open(settings(), vec![warning])
         .await
         .expect("the doors open");
     for (path, word) in [
@@ -115,19 +115,19 @@ async fn health_is_short_and_readiness_tells_its_checks_when_asked() {
         ("/healthz", "healthy"),
         ("/health", "healthy"),
     ] {
-        let (status, body) = json(house.admin(Method::GET, path)).await;
+        let (status, body) = json(fixture.admin(Method::GET, path)).await;
         assert_eq!(
             (status, body["status"].as_str()),
             (200, Some(word)),
             "{path}"
         );
     }
-    let (status, short) = json(house.admin(Method::GET, "/readyz")).await;
+    let (status, short) = json(fixture.admin(Method::GET, "/readyz")).await;
     assert_eq!(
         (status, short),
         (200, serde_json::json!({"status": "ready"}))
     );
-    let (_, verbose) = json(house.admin(Method::GET, "/readyz?verbose")).await;
+    let (_, verbose) = json(fixture.admin(Method::GET, "/readyz?verbose")).await;
     let checks = verbose["checks"].as_array().expect("checks");
     let names: BTreeSet<&str> = checks
         .iter()
@@ -143,17 +143,17 @@ async fn health_is_short_and_readiness_tells_its_checks_when_asked() {
 
 #[tokio::test]
 async fn the_inside_of_the_node_can_be_looked_at() {
-    let house = House::open(settings()).await;
-    let (_, version) = json(house.admin(Method::GET, "/version")).await;
+    let fixture = Fixture::open(settings()).await;
+    let (_, version) = json(fixture.admin(Method::GET, "/version")).await;
     assert_eq!(
         (version["name"].as_str(), version["node"].as_str()),
         (Some("ultrakv"), Some("ultrakv"))
     );
-    let (_, status) = json(house.admin(Method::GET, "/status")).await;
+    let (_, status) = json(fixture.admin(Method::GET, "/status")).await;
     assert_eq!(status["cluster"]["slots_owned"], 16_384);
     assert_eq!(status["cluster"]["failover"]["promised"], false);
     assert_eq!(status["model"]["reference"], true);
-    let (_, tree) = json(house.admin(Method::GET, "/v1/actors")).await;
+    let (_, tree) = json(fixture.admin(Method::GET, "/v1/actors")).await;
     let actors = tree["actors"].as_array().expect("actors");
     let kinds: BTreeSet<&str> = actors
         .iter()
@@ -181,7 +181,7 @@ async fn with_tokens_only_health_answers_strangers_and_only_admin_sees_the_rest(
     .expect("written");
     let mut settings = settings();
     settings.auth.token_file = Some(tokens);
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     for path in [
         "/livez",
         "/readyz",
@@ -191,7 +191,7 @@ async fn with_tokens_only_health_answers_strangers_and_only_admin_sees_the_rest(
         "/docs/",
     ] {
         assert_eq!(
-            send(house.admin(Method::GET, path)).await.status(),
+            send(fixture.admin(Method::GET, path)).await.status(),
             200,
             "{path}"
         );
@@ -207,9 +207,9 @@ async fn with_tokens_only_health_answers_strangers_and_only_admin_sees_the_rest(
         "/v1/policy/explain?key=a",
         "/v1/prefetch",
     ] {
-        let ask = |token: &str| house.admin(Method::GET, path).bearer_auth(token);
+        let ask = |token: &str| fixture.admin(Method::GET, path).bearer_auth(token);
         assert_eq!(
-            failure(house.admin(Method::GET, path)).await,
+            failure(fixture.admin(Method::GET, path)).await,
             (401, "token_missing".to_owned())
         );
         assert_eq!(
@@ -221,15 +221,15 @@ async fn with_tokens_only_health_answers_strangers_and_only_admin_sees_the_rest(
         let expected = if path.contains("explain") { 404 } else { 200 };
         assert_eq!(let_in, expected, "{path}");
     }
-    let stats = house.http(Method::GET, "/api/v1/kv-cache/stats");
+    let stats = fixture.http(Method::GET, "/api/v1/kv-cache/stats");
     assert_eq!(failure(stats).await, (401, "token_missing".to_owned()));
-    let models = house.http(Method::GET, "/v1/models");
+    let models = fixture.http(Method::GET, "/v1/models");
     let (status, body) = json(models).await;
     assert_eq!(
         (status, body["error"]["type"].as_str()),
         (401, Some("authentication_error"))
     );
-    let verbose = json(house.admin(Method::GET, "/readyz?verbose")).await.1;
+    let verbose = json(fixture.admin(Method::GET, "/readyz?verbose")).await.1;
     let codes: Vec<_> = verbose["warnings"]
         .as_array()
         .expect("warnings")

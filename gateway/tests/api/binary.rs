@@ -8,7 +8,7 @@ use ultrakv_gateway_core::server::Stream;
 use ultrakv_wire::client::{Chain, Item, KEYS_MAX, Kind};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::fixture::{House, json, settings};
+use crate::fixture::{Fixture, json, settings};
 use crate::tokens::{ADMIN, create, locked};
 use crate::uploads::payload;
 
@@ -18,8 +18,8 @@ const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
 struct Client(BufStream<Box<dyn Stream>>);
 
 impl Client {
-    async fn connect(house: &House, token: Option<&str>) -> Result<Self, String> {
-        let stream = TcpStream::connect(house.http_address()).await;
+    async fn connect(fixture: &Fixture, token: Option<&str>) -> Result<Self, String> {
+        let stream = TcpStream::connect(fixture.http_address()).await;
         Self::greet(Box::new(stream.expect("a connection")), token).await
     }
 
@@ -121,8 +121,8 @@ fn refused<T>(code: &str) -> Result<T, String> {
 
 #[tokio::test]
 async fn a_chain_is_stored_found_and_loaded_in_its_namespace_only() {
-    let house = House::open(settings()).await;
-    let mut client = Client::connect(&house, None).await.expect("greeted");
+    let fixture = Fixture::open(settings()).await;
+    let mut client = Client::connect(&fixture, None).await.expect("greeted");
     // Longer than a window of this cache, so that the load takes several.
     let blocks = [payload(1, 3 << 20), payload(2, 1)];
     assert_eq!(client.store(MODEL, &blocks).await, Ok(vec![0, 0]));
@@ -137,7 +137,7 @@ async fn a_chain_is_stored_found_and_loaded_in_its_namespace_only() {
     longest.resize(KEYS_MAX, b"k");
     assert_eq!(client.lookup(MODEL, &longest).await, Ok(2));
     assert!(
-        house.close().await,
+        fixture.close().await,
         "an idle connection does not hold up a stop"
     );
     assert!(client.is_closed().await);
@@ -145,8 +145,8 @@ async fn a_chain_is_stored_found_and_loaded_in_its_namespace_only() {
 
 #[tokio::test]
 async fn a_layout_fixes_the_length_and_belongs_to_the_namespace() {
-    let house = House::open(settings()).await;
-    let mut client = Client::connect(&house, None).await.expect("greeted");
+    let fixture = Fixture::open(settings()).await;
+    let mut client = Client::connect(&fixture, None).await.expect("greeted");
     let options = |dtype: &str, layers: u32| {
         let layout =
             value!({"dtype": dtype, "layers": layers, "heads": 2, "head_size": 8, "tokens": 4});
@@ -190,13 +190,13 @@ async fn a_layout_fixes_the_length_and_belongs_to_the_namespace() {
 
 #[tokio::test]
 async fn a_store_that_is_damaged_or_too_large_stores_nothing_and_ends_the_connection() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     for (length, data, code) in [
         (4, &[1_u8; 12][..], "checksum_mismatch"),
         ((16 << 20) + 1, &[], "block_too_large"),
         (0, &[], "block_empty"),
     ] {
-        let mut client = Client::connect(&house, None).await.expect("greeted");
+        let mut client = Client::connect(&fixture, None).await.expect("greeted");
         assert_eq!(client.lookup(MODEL, &KEYS).await, Ok(0));
         client.request(Kind::Store, MODEL, &KEYS, &[length]).await;
         client.send(data).await;
@@ -207,16 +207,17 @@ async fn a_store_that_is_damaged_or_too_large_stores_nothing_and_ends_the_connec
 
 #[tokio::test]
 async fn tokens_scopes_rates_and_quotas_hold_as_on_http() {
-    let house = locked().await;
+    let fixture = locked().await;
     let connect = async |name: &str, scopes: &[&str]| {
-        let (status, made) = json(create(&house, &value!({"name": name, "scopes": scopes}))).await;
+        let (status, made) =
+            json(create(&fixture, &value!({"name": name, "scopes": scopes}))).await;
         assert_eq!(status, 201, "{made}");
-        Client::connect(&house, made["token"].as_str())
+        Client::connect(&fixture, made["token"].as_str())
             .await
             .expect("greeted")
     };
     assert_eq!(
-        Client::connect(&house, None).await.map(drop),
+        Client::connect(&fixture, None).await.map(drop),
         refused("token_missing")
     );
     let blocks = [payload(1, 4_096)];
@@ -239,7 +240,7 @@ async fn tokens_scopes_rates_and_quotas_hold_as_on_http() {
     }
     assert_eq!(loaded, refused("quota_used_up"));
 
-    let revoke = house.admin(Method::DELETE, "/v1/tokens/writer");
+    let revoke = fixture.admin(Method::DELETE, "/v1/tokens/writer");
     assert_eq!(json(revoke.bearer_auth(ADMIN)).await.0, 200);
     assert_eq!(writer.lookup(MODEL, &KEYS).await, refused("token_unknown"));
     assert!(writer.is_closed().await);
@@ -252,11 +253,11 @@ async fn a_socket_file_replaces_a_stale_one_is_not_taken_from_a_live_node_and_go
     drop(std::os::unix::net::UnixListener::bind(&path).expect("a stale socket"));
     let mut settings = settings();
     settings.binary.socket = Some(path.clone());
-    let house = House::open(settings.clone()).await;
+    let fixture = Fixture::open(settings.clone()).await;
     let second = ultrakv_gateway::hold(&settings).expect_err("the path is taken");
     assert!(second.hint().contains("binary.socket"), "{second}");
 
-    let (_, nodes) = json(house.http(Method::GET, "/v1/kv/nodes")).await;
+    let (_, nodes) = json(fixture.http(Method::GET, "/v1/kv/nodes")).await;
     let stream = UnixStream::connect(nodes["local"].as_str().expect("a path")).await;
     let mut client = Client::greet(Box::new(stream.expect("a connection")), None)
         .await
@@ -264,6 +265,6 @@ async fn a_socket_file_replaces_a_stale_one_is_not_taken_from_a_live_node_and_go
     client.send(&Kind::Register.frame(&[1, 0, 0, 0])).await;
     assert_eq!(client.receive().await, refused("region_invalid"));
     assert_eq!(client.lookup(MODEL, &KEYS).await, Ok(0));
-    house.close().await;
+    fixture.close().await;
     assert!(!path.exists());
 }

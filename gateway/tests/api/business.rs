@@ -5,10 +5,10 @@ use std::time::Duration;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
-use crate::fixture::{House, in_the_end, json, remembered, send, settings_with_services};
+use crate::fixture::{Fixture, in_the_end, json, remembered, send, settings_with_services};
 
-async fn house() -> House {
-    House::open(settings_with_services(None)).await
+async fn fixture() -> Fixture {
+    Fixture::open(settings_with_services(None)).await
 }
 
 /// Asks until the node keeps entries: on a starved machine it may lose the right to for a moment, and says so with 503.
@@ -23,12 +23,12 @@ async fn ask(request: impl Fn() -> RequestBuilder) -> (u16, Value) {
     panic!("the node never kept entries");
 }
 
-async fn post(house: &House, service: &str, path: &str, body: Value) -> (u16, Value) {
-    ask(|| house.service(service, Method::POST, path).json(&body)).await
+async fn post(fixture: &Fixture, service: &str, path: &str, body: Value) -> (u16, Value) {
+    ask(|| fixture.service(service, Method::POST, path).json(&body)).await
 }
 
-async fn get(house: &House, service: &str, path: &str) -> (u16, Value) {
-    ask(|| house.service(service, Method::GET, path)).await
+async fn get(fixture: &Fixture, service: &str, path: &str) -> (u16, Value) {
+    ask(|| fixture.service(service, Method::GET, path)).await
 }
 
 #[track_caller]
@@ -40,10 +40,10 @@ fn has(answer: &Value, fields: &[&str]) {
 
 #[tokio::test]
 async fn the_detector_answers_in_its_envelope_and_remembers() {
-    let house = house().await;
+    let fixture = fixture().await;
     let service = "content_redundancy";
     let text = "Más vale tarde que nunca. Más vale tarde que nunca.";
-    let (status, first) = post(&house, service, "/analyze", json!({"content": text})).await;
+    let (status, first) = post(&fixture, service, "/analyze", json!({"content": text})).await;
     assert_eq!((status, &first["success"]), (200, &json!(true)), "{first}");
     has(&first, &["data", "error", "timestamp"]);
     let data = &first["data"];
@@ -62,14 +62,21 @@ async fn the_detector_answers_in_its_envelope_and_remembers() {
     );
     assert_eq!(data["cache_hit"], false);
     // The other family of paths is the same service, and so is what it remembers.
-    let again =
-        remembered(|| post(&house, service, "/api/v1/analyze", json!({"content": text}))).await;
+    let again = remembered(|| {
+        post(
+            &fixture,
+            service,
+            "/api/v1/analyze",
+            json!({"content": text}),
+        )
+    })
+    .await;
     assert_eq!(again["data"]["content_hash"], data["content_hash"]);
 
     let both = json!({"text1": text, "text2": text});
-    let (_, similar) = post(&house, service, "/similarity", both).await;
+    let (_, similar) = post(&fixture, service, "/similarity", both).await;
     assert_eq!(similar["data"]["similarity_score"], 1.0, "{similar}");
-    let quality = house.service(service, Method::POST, "/quality");
+    let quality = fixture.service(service, Method::POST, "/quality");
     let quality = quality.header("accept-language", "es");
     let (_, quality) = json(quality.json(&json!({"content": text}))).await;
     let suggestions = quality["data"]["suggestions"].as_array().expect("a list");
@@ -78,18 +85,18 @@ async fn the_detector_answers_in_its_envelope_and_remembers() {
             .iter()
             .any(|it| it.as_str().is_some_and(|it| it.contains("muy corto")))
     );
-    let (status, short) = post(&house, service, "/analyze", json!({"content": "corto"})).await;
+    let (status, short) = post(&fixture, service, "/analyze", json!({"content": "corto"})).await;
     assert_eq!((status, &short["code"]), (400, &json!("text_too_short")));
 }
 
 #[tokio::test]
 async fn a_batch_does_its_jobs_and_is_found_again() {
-    let house = house().await;
+    let fixture = fixture().await;
     let service = "content_redundancy";
     let good = json!({"operation": "analyze", "input": {"content": "a text that is long enough"}});
     let bad = json!({"operation": "quality", "input": {"content": "short"}});
     let jobs = json!({"jobs": [good, bad]});
-    let (status, batch) = post(&house, service, "/batch/process", jobs).await;
+    let (status, batch) = post(&fixture, service, "/batch/process", jobs).await;
     assert_eq!(status, 200, "{batch}");
     let data = &batch["data"];
     assert_eq!(
@@ -100,12 +107,12 @@ async fn a_batch_does_its_jobs_and_is_found_again() {
     assert_eq!(data["results"][0]["result"]["word_count"], 6);
     assert_eq!(data["results"][1]["error"]["code"], "text_too_short");
     let id = data["batch_id"].as_str().expect("an id");
-    let (status, found) = get(&house, service, &format!("/batch/{id}")).await;
+    let (status, found) = get(&fixture, service, &format!("/batch/{id}")).await;
     assert_eq!((status, &found), (200, &batch));
-    let (status, _) = get(&house, service, "/batch/none").await;
+    let (status, _) = get(&fixture, service, "/batch/none").await;
     assert_eq!(status, 404);
     let texts = json!({"texts": ["the first of the texts", "the second of the texts"]});
-    let (_, all) = post(&house, service, "/ai/batch", texts).await;
+    let (_, all) = post(&fixture, service, "/ai/batch", texts).await;
     assert_eq!(
         all["data"]["results"][1]["result"]["redundancy"]["word_count"], 5,
         "{all}"
@@ -114,11 +121,11 @@ async fn a_batch_does_its_jobs_and_is_found_again() {
 
 #[tokio::test]
 async fn gamma_writes_keeps_and_exports() {
-    let house = house().await;
+    let fixture = fixture().await;
     let service = "gamma_app";
     let wanted = json!({"content_type": "blog_post", "topic": "Prefix caching", "length": "short"});
     let generate = "/api/v1/content/generate";
-    let (status, first) = post(&house, service, generate, wanted.clone()).await;
+    let (status, first) = post(&fixture, service, generate, wanted.clone()).await;
     assert_eq!(status, 200, "{first}");
     has(
         &first,
@@ -141,22 +148,22 @@ async fn gamma_writes_keeps_and_exports() {
         ],
     );
     assert_eq!(first["cache_hit"], false);
-    let again = remembered(|| post(&house, service, generate, wanted.clone())).await;
+    let again = remembered(|| post(&fixture, service, generate, wanted.clone())).await;
     assert_ne!(again["content_id"], first["content_id"]);
     // What all prompts begin with is not computed again.
     let other = |turn: usize| {
         let topic = format!("Holidays {turn}");
         let other = json!({"content_type": "email", "topic": topic, "length": "short"});
-        post(&house, service, generate, other)
+        post(&fixture, service, generate, other)
     };
     let reused = |answer: &Value| answer["metadata"]["reused_tokens"].as_u64();
     in_the_end(other, |it| reused(it).is_some_and(|tokens| tokens > 200)).await;
 
     let id = first["content_id"].as_str().expect("an id");
-    let (status, told) = get(&house, service, &format!("/content/suggestions/{id}")).await;
+    let (status, told) = get(&fixture, service, &format!("/content/suggestions/{id}")).await;
     assert!(status == 200 && told["suggestions"].is_array(), "{told}");
     let file = first["export_urls"]["html"].as_str().expect("a path");
-    let file = send(house.service(service, Method::GET, file)).await;
+    let file = send(fixture.service(service, Method::GET, file)).await;
     assert_eq!(file.status(), 200);
     assert!(
         file.headers()["content-type"]
@@ -170,18 +177,18 @@ async fn gamma_writes_keeps_and_exports() {
             .contains("Prefix caching")
     );
     let picture = format!("/content/file/{id}/png");
-    let (status, told) = get(&house, service, &picture).await;
+    let (status, told) = get(&fixture, service, &picture).await;
     assert_eq!((status, &told["code"]), (501, &json!("not_built")));
 }
 
 #[tokio::test]
 async fn people_join_and_leave_a_session() {
-    let house = house().await;
+    let fixture = fixture().await;
     let service = "gamma_app";
     let path = "/api/v1/collaboration/session";
     let ask = |path: String| {
-        let house = &house;
-        async move { ask(|| house.service(service, Method::POST, &path)).await }
+        let fixture = &fixture;
+        async move { ask(|| fixture.service(service, Method::POST, &path)).await }
     };
     let (status, session) = ask(format!("{path}?project_id=p&session_name=s&user_id=ana")).await;
     assert_eq!(status, 200, "{session}");
@@ -191,7 +198,7 @@ async fn people_join_and_leave_a_session() {
         assert_eq!(status, 200, "{told}");
     }
     assert_eq!(ask(format!("{here}/leave?user_id=ana")).await.0, 200);
-    let (_, told) = get(&house, service, &format!("{here}/participants")).await;
+    let (_, told) = get(&fixture, service, &format!("{here}/participants")).await;
     let mut there: Vec<&str> = told["participants"]
         .as_array()
         .expect("a list")
@@ -208,20 +215,20 @@ async fn people_join_and_leave_a_session() {
 
 #[tokio::test]
 async fn the_integration_system_tells_of_the_others_and_passes_requests_on() {
-    let house = house().await;
+    let fixture = fixture().await;
     let service = "integration_system";
     let gateway = |path: &str| format!("/api/v1/gateway{path}");
-    let (_, systems) = get(&house, service, &gateway("/systems")).await;
+    let (_, systems) = get(&fixture, service, &gateway("/systems")).await;
     let gamma = &systems["systems"]["gamma_app"];
     assert_ne!(gamma["status"], "offline", "{systems}");
     has(gamma, &["name", "endpoint", "capabilities", "last_check"]);
     assert_eq!(systems["offline_systems"], 0);
-    let (_, one) = get(&house, service, &gateway("/systems/content_redundancy")).await;
+    let (_, one) = get(&fixture, service, &gateway("/systems/content_redundancy")).await;
     let operations = one["operations"].as_array().expect("a list");
     assert!(operations.contains(&json!("similarity")), "{one}");
 
     let wanted = json!({"target_system": "gamma_app", "endpoint": "/api/v1/content/types"});
-    let (status, routed) = post(&house, service, &gateway("/route"), wanted).await;
+    let (status, routed) = post(&fixture, service, &gateway("/route"), wanted).await;
     assert_eq!(
         (status, &routed["status_code"]),
         (200, &json!(200)),
@@ -229,65 +236,65 @@ async fn the_integration_system_tells_of_the_others_and_passes_requests_on() {
     );
     assert_eq!(routed["response"][0]["value"], "presentation");
     let wanted = json!({"target_system": "gamma_app", "endpoint": "/content/typos"});
-    let (status, _) = post(&house, service, &gateway("/route"), wanted).await;
+    let (status, _) = post(&fixture, service, &gateway("/route"), wanted).await;
     assert_eq!(status, 404);
 
     let wanted = json!({
         "source_system": "bul", "target_system": "content_redundancy", "operation": "analyze",
         "data": {"content": "a text that is long enough"},
     });
-    let (_, done) = post(&house, service, &gateway("/systems/route"), wanted).await;
+    let (_, done) = post(&fixture, service, &gateway("/systems/route"), wanted).await;
     assert_eq!(done["status"], "completed", "{done}");
     assert_eq!(done["result"]["data"]["word_count"], 6);
     let id = done["request_id"].as_str().expect("an id");
-    let (_, found) = get(&house, service, &gateway(&format!("/requests/{id}"))).await;
+    let (_, found) = get(&fixture, service, &gateway(&format!("/requests/{id}"))).await;
     assert_eq!(
         (&found["id"], &found["result"]),
         (&json!(id), &done["result"])
     );
-    let (_, last) = get(&house, service, &gateway("/requests?source_system=bul")).await;
+    let (_, last) = get(&fixture, service, &gateway("/requests?source_system=bul")).await;
     assert_eq!(
         (last.as_array().map(Vec::len), &last[0]["id"]),
         (Some(1), &json!(id))
     );
-    let (_, sums) = get(&house, service, &gateway("/statistics")).await;
+    let (_, sums) = get(&fixture, service, &gateway("/statistics")).await;
     assert_eq!(
         sums["total_requests"], 2,
         "what had no route was not passed on: {sums}"
     );
 
     let wanted = json!({"target_system": "bul", "endpoint": "/health"});
-    let (_, routed) = post(&house, service, &gateway("/route"), wanted).await;
+    let (_, routed) = post(&fixture, service, &gateway("/route"), wanted).await;
     assert_eq!(routed["response"]["service"], "bul", "{routed}");
 
     let mounted = "/api/v1/content-redundancy/similarity";
     let texts = json!({"text1": "one and the same text", "text2": "one and the same text"});
-    let (status, told) = post(&house, service, mounted, texts).await;
+    let (status, told) = post(&fixture, service, mounted, texts).await;
     assert_eq!(
         (status, &told["data"]["is_similar"]),
         (200, &json!(true)),
         "{told}"
     );
     let process = json!({"text": "Once upon a time", "max_length": 2});
-    let (status, told) = post(&house, service, "/api/v1/kv-cache/process", process).await;
+    let (status, told) = post(&fixture, service, "/api/v1/kv-cache/process", process).await;
     assert_eq!((status, &told["success"]), (200, &json!(true)), "{told}");
 }
 
 #[tokio::test]
 async fn a_service_whose_actor_dies_takes_nobody_with_it() {
-    let house = house().await;
-    let actors = house.cluster().actors();
+    let fixture = fixture().await;
+    let actors = fixture.cluster().actors();
     let mut paths = actors.into_iter().map(|actor| actor.path);
     let path = paths.find(|path| path.ends_with("/gamma_app"));
-    assert!(house.kill(&path.expect("each service has an actor")));
-    let (status, _) = get(&house, "gamma_app", "/content/types").await;
+    assert!(fixture.kill(&path.expect("each service has an actor")));
+    let (status, _) = get(&fixture, "gamma_app", "/content/types").await;
     assert_eq!(
         status, 200,
         "its requests need its actor for nothing but figures"
     );
     let well = async {
         loop {
-            let (_, told) = get(&house, "integration_system", "/api/v1/gateway/systems").await;
+            let (_, told) = get(&fixture, "integration_system", "/api/v1/gateway/systems").await;
             let is = |name: &str, word: &str| told["systems"][name]["status"] == word;
             assert!(!is("content_redundancy", "offline"), "{told}");
             if !is("gamma_app", "offline") {

@@ -3,12 +3,12 @@
 use reqwest::Method;
 use serde_json::json as value;
 
-use crate::fixture::{House, failure, json, send, settings};
+use crate::fixture::{Fixture, failure, json, send, settings};
 
 #[tokio::test]
 async fn stats_have_the_documented_names() {
-    let house = House::open(settings()).await;
-    let (status, stats) = json(house.http(Method::GET, "/api/v1/kv-cache/stats")).await;
+    let fixture = Fixture::open(settings()).await;
+    let (status, stats) = json(fixture.http(Method::GET, "/api/v1/kv-cache/stats")).await;
     assert_eq!(status, 200);
     for name in [
         "hit_rate",
@@ -30,8 +30,8 @@ async fn stats_have_the_documented_names() {
 
 #[tokio::test]
 async fn a_cold_cache_is_healthy() {
-    let house = House::open(settings()).await;
-    let (status, health) = json(house.http(Method::GET, "/api/v1/kv-cache/health")).await;
+    let fixture = Fixture::open(settings()).await;
+    let (status, health) = json(fixture.http(Method::GET, "/api/v1/kv-cache/health")).await;
     assert_eq!(
         (status, health["status"].as_str()),
         (200, Some("healthy")),
@@ -41,14 +41,14 @@ async fn a_cold_cache_is_healthy() {
     assert_eq!(health["components"], parts);
     let figures = value!({"memory_usage": 0.0, "cache_size": 0, "active_sessions": 0});
     assert_eq!(health["metrics"], figures);
-    let (status, short) = json(house.http(Method::GET, "/health")).await;
+    let (status, short) = json(fixture.http(Method::GET, "/health")).await;
     assert_eq!((status, short), (200, value!({"status": "healthy"})));
 }
 
 #[tokio::test]
 async fn a_flood_of_probes_does_not_make_a_healthy_node_look_ill() {
-    let house = House::open(settings()).await;
-    let probes = (0..300).map(|_| send(house.http(Method::GET, "/health")));
+    let fixture = Fixture::open(settings()).await;
+    let probes = (0..300).map(|_| send(fixture.http(Method::GET, "/health")));
     let answers = futures::future::join_all(probes).await;
     let ill = answers
         .iter()
@@ -59,9 +59,9 @@ async fn a_flood_of_probes_does_not_make_a_healthy_node_look_ill() {
 
 #[tokio::test]
 async fn clear_drops_what_the_callers_service_stored_and_nothing_else() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let block = |method: Method, service: &str| {
-        house
+        fixture
             .http(method, "/v1/kv/blocks/mine")
             .header("x-ultrakv-service", service)
     };
@@ -71,7 +71,7 @@ async fn clear_drops_what_the_callers_service_stored_and_nothing_else() {
             201
         );
     }
-    let clear = house
+    let clear = fixture
         .http(Method::POST, "/api/v1/kv-cache/clear")
         .header("x-ultrakv-service", "right");
     let (status, cleared) = json(clear).await;
@@ -90,9 +90,9 @@ async fn clear_drops_what_the_callers_service_stored_and_nothing_else() {
 
 #[tokio::test]
 async fn the_self_test_goes_through_the_process_path() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let test = |body| {
-        house
+        fixture
             .http(Method::POST, "/api/v1/kv-cache/test")
             .json(&body)
     };
@@ -138,7 +138,7 @@ async fn the_self_test_goes_through_the_process_path() {
             .is_some_and(|(longest, whole)| longest * 6.0 > whole * 0.9),
         "{report}"
     );
-    let (_, stats) = json(house.http(Method::GET, "/api/v1/kv-cache/stats")).await;
+    let (_, stats) = json(fixture.http(Method::GET, "/api/v1/kv-cache/stats")).await;
     assert_eq!(
         (&stats["total_requests"], &stats["cached_requests"]),
         (&value!(6), &value!(3))
@@ -154,6 +154,6 @@ async fn the_self_test_goes_through_the_process_path() {
         );
     }
     assert_eq!(json(test(value!({}))).await.1["iterations"], 10);
-    let bare = house.http(Method::POST, "/api/v1/kv-cache/test");
+    let bare = fixture.http(Method::POST, "/api/v1/kv-cache/test");
     assert_eq!(json(bare).await.1["iterations"], 10);
 }

@@ -10,7 +10,7 @@ use reqwest::Method;
 use serde_json::Value;
 use ultrakv_config::TargetSettings;
 
-use crate::fixture::{House, once_it_keeps_entries, settings_with_services};
+use crate::fixture::{Fixture, once_it_keeps_entries, settings_with_services};
 
 /// A door, a method and a path there, and the body; empty for none. What stands in brackets in a path stands there or not: both are
 /// documented. What stands in braces is what an earlier answer of the same door calls so.
@@ -429,11 +429,11 @@ const EXPORT_IA: &[Route] = &[
     ("export_ia", "GET /api/v1/statistics", ""),
 ];
 
-/// What answers have called things, by door and name.
+/// Identifiers returned by earlier responses, by service and name.
 #[derive(Default)]
-struct Made(BTreeMap<(&'static str, String), String>);
+struct CreatedIds(BTreeMap<(&'static str, String), String>);
 
-impl Made {
+impl CreatedIds {
     fn note(&mut self, door: &'static str, answer: &Value) {
         for fields in [Some(answer), answer.get("data")].into_iter().flatten() {
             for (name, value) in fields.as_object().into_iter().flatten() {
@@ -461,13 +461,18 @@ fn spellings(path: &str) -> Vec<String> {
     vec![format!("{before}{after}"), format!("{before}{part}{after}")]
 }
 
-async fn ask(house: &House, door: &str, (method, path): (&str, &str), body: &str) -> (u16, Value) {
+async fn ask(
+    fixture: &Fixture,
+    door: &str,
+    (method, path): (&str, &str),
+    body: &str,
+) -> (u16, Value) {
     let method: Method = method.parse().expect("a method");
     let answer = once_it_keeps_entries(|| {
         let request = match door {
-            "http" => house.http(method.clone(), path),
-            "admin" => house.admin(method.clone(), path),
-            service => house.service(service, method.clone(), path),
+            "http" => fixture.http(method.clone(), path),
+            "admin" => fixture.admin(method.clone(), path),
+            service => fixture.service(service, method.clone(), path),
         };
         if body.is_empty() {
             return request;
@@ -493,13 +498,13 @@ async fn every_route_that_the_original_documents_takes_its_documented_body() {
         ..TargetSettings::default()
     };
     settings.outbound.targets.insert("hooks".to_owned(), hooks);
-    let house = House::open(settings).await;
-    let (mut made, mut missing) = (Made::default(), Vec::new());
+    let fixture = Fixture::open(settings).await;
+    let (mut made, mut missing) = (CreatedIds::default(), Vec::new());
     for &(door, route, body) in ALL.into_iter().flatten() {
         let (method, path) = route.split_once(' ').expect("a method and a path");
         for path in spellings(path) {
             let path = made.fill(door, &path);
-            let (status, answer) = ask(&house, door, (method, &path), body).await;
+            let (status, answer) = ask(&fixture, door, (method, &path), body).await;
             made.note(door, &answer);
             let code = answer["code"].as_str().unwrap_or_default();
             let is_served = match status {

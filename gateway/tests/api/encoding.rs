@@ -9,7 +9,7 @@ use ultrakv_cache::KeySpace;
 use ultrakv_config::{EncodingSettings, ServiceSettings, Settings, Strategy, StrategyOptions};
 use ultrakv_model::ReferenceConfig;
 
-use crate::fixture::{House, json, send, settings};
+use crate::fixture::{Fixture, json, send, settings};
 
 const BLOCK_TOKENS: usize = 64;
 /// Numbers of a head, heads and layers of the model below.
@@ -41,8 +41,8 @@ fn with(change: impl FnOnce(&mut Settings)) -> Settings {
     settings
 }
 
-async fn open(change: impl FnOnce(&mut Settings)) -> House {
-    House::open_with(with(change), &model()).await
+async fn open(change: impl FnOnce(&mut Settings)) -> Fixture {
+    Fixture::open_with(with(change), &model()).await
 }
 
 /// A text of which every part differs.
@@ -53,9 +53,9 @@ fn text() -> String {
 }
 
 /// Answer and reused tokens.
-async fn ask(house: &House, service: &str) -> (String, u64) {
+async fn ask(fixture: &Fixture, service: &str) -> (String, u64) {
     let body = value!({"text": text(), "max_length": 24, "temperature": 0});
-    let request = house
+    let request = fixture
         .http(Method::POST, "/api/v1/kv-cache/process")
         .header("x-ultrakv-service", service)
         .json(&body);
@@ -67,20 +67,23 @@ async fn ask(house: &House, service: &str) -> (String, u64) {
 }
 
 /// The K/V of the text's whole blocks as a reader of the service gets them.
-async fn numbers(house: &House, service: &str) -> Vec<Vec<u8>> {
-    let domain = house.cluster().numbers_domain(service, None);
+async fn numbers(fixture: &Fixture, service: &str) -> Vec<Vec<u8>> {
+    let domain = fixture.cluster().numbers_domain(service, None);
     let domain = domain.expect("a service");
-    let tokens = house.engine().encode(&text()).expect("tokens");
-    let chain = KeySpace::new(&domain.effective, &house.engine().key_inputs()).chain(&tokens);
-    let deadline = house.cluster().clock().deadline(Duration::from_secs(60));
-    let found = house.cluster().get_prefix(&domain, &chain, deadline).await;
+    let tokens = fixture.engine().encode(&text()).expect("tokens");
+    let chain = KeySpace::new(&domain.effective, &fixture.engine().key_inputs()).chain(&tokens);
+    let deadline = fixture.cluster().clock().deadline(Duration::from_secs(60));
+    let found = fixture
+        .cluster()
+        .get_prefix(&domain, &chain, deadline)
+        .await;
     let found = found.expect("an answer");
     found.iter().map(|block| block.payload.to_vec()).collect()
 }
 
-async fn used_bytes(house: &House) -> u64 {
-    let deadline = house.cluster().clock().deadline(Duration::from_secs(60));
-    let reports = house.cluster().stats(deadline).await.expect("figures");
+async fn used_bytes(fixture: &Fixture) -> u64 {
+    let deadline = fixture.cluster().clock().deadline(Duration::from_secs(60));
+    let reports = fixture.cluster().stats(deadline).await.expect("figures");
     reports.iter().map(|report| report.stats.usage.bytes).sum()
 }
 
@@ -179,25 +182,25 @@ async fn with_loss_blocks_shrink_by_their_rung_and_attention_stays_within_what_w
     let (exact, raw_bytes) = (numbers(&raw, "default").await, used_bytes(&raw).await);
     assert!(raw.close().await);
     for (error_ppm, bits, percent_max) in [(None, 8, 35), (Some(300_000), 4, 22)] {
-        let house = open(|settings| {
+        let fixture = open(|settings| {
             settings.cache.strategy = Strategy::Quantized;
             settings.cache.encoding.bits = Some(bits);
             let service = settings.services.entry("default".to_owned()).or_default();
             service.options.error_ppm = error_ppm;
         })
         .await;
-        ask(&house, "default").await;
-        let percent = used_bytes(&house).await * 100 / raw_bytes;
+        ask(&fixture, "default").await;
+        let percent = used_bytes(&fixture).await * 100 / raw_bytes;
         assert!(percent <= percent_max, "{bits} bits take {percent} %");
-        let coarse = numbers(&house, "default").await;
+        let coarse = numbers(&fixture, "default").await;
         assert_eq!(coarse.len(), exact.len());
         assert_ne!(coarse, exact);
         let accepted = f64::from(error_ppm.unwrap_or(ultrakv_config::ERROR_PPM_DEFAULT)) / 1e6;
         let error = output_error(&exact, &coarse);
         assert!(error > 0.0 && error <= accepted, "{bits} bits: {error}");
-        let (_, reused) = ask(&house, "default").await;
+        let (_, reused) = ask(&fixture, "default").await;
         assert!(reused >= 5 * 64, "{reused} tokens reused");
-        assert!(house.close().await);
+        assert!(fixture.close().await);
     }
 }
 
@@ -206,7 +209,7 @@ async fn who_accepts_no_error_gets_nothing_of_a_lossy_partner_of_its_share_group
     let exact = open(|_| {}).await;
     let (told, _) = ask(&exact, "left").await;
     assert!(exact.close().await);
-    let house = open(|settings| {
+    let fixture = open(|settings| {
         settings.cache.strategy = Strategy::Quantized;
         // Stored answers too: one that came of coarse numbers is coarse itself.
         settings.process.response_cache = true;
@@ -223,42 +226,42 @@ async fn who_accepts_no_error_gets_nothing_of_a_lossy_partner_of_its_share_group
         }
     })
     .await;
-    ask(&house, "right").await;
-    assert!(!numbers(&house, "right").await.is_empty());
-    assert!(numbers(&house, "left").await.is_empty());
-    assert_eq!(ask(&house, "left").await, (told.clone(), 0));
-    let bits = numbers(&house, "left").await;
+    ask(&fixture, "right").await;
+    assert!(!numbers(&fixture, "right").await.is_empty());
+    assert!(numbers(&fixture, "left").await.is_empty());
+    assert_eq!(ask(&fixture, "left").await, (told.clone(), 0));
+    let bits = numbers(&fixture, "left").await;
     assert!(!bits.is_empty());
-    assert_ne!(bits, numbers(&house, "right").await);
-    assert!(house.close().await);
+    assert_ne!(bits, numbers(&fixture, "right").await);
+    assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_chooses_how_its_blocks_are_stored_and_its_partners_read_them_bit_for_bit() {
     // The node says nothing, so blocks of its other services stay as they came while there is room.
-    let house = open(|settings| {
+    let fixture = open(|settings| {
         let service = settings.services.entry("left".to_owned()).or_default();
         service.strategy = Some(Strategy::Compressed);
     })
     .await;
-    let before = used_bytes(&house).await;
-    let (told, _) = ask(&house, "left").await;
-    let small = used_bytes(&house).await - before;
-    assert_eq!(ask(&house, "default").await, (told.clone(), 0));
-    let raw = used_bytes(&house).await - before - small;
+    let before = used_bytes(&fixture).await;
+    let (told, _) = ask(&fixture, "left").await;
+    let small = used_bytes(&fixture).await - before;
+    assert_eq!(ask(&fixture, "default").await, (told.clone(), 0));
+    let raw = used_bytes(&fixture).await - before - small;
     assert!(small > 0 && small < raw, "{small} and {raw} bytes");
-    let exact = numbers(&house, "default").await;
+    let exact = numbers(&fixture, "default").await;
     assert!(exact.len() >= 6);
-    assert_eq!(numbers(&house, "right").await, exact);
-    let (answer, reused) = ask(&house, "right").await;
+    assert_eq!(numbers(&fixture, "right").await, exact);
+    let (answer, reused) = ask(&fixture, "right").await;
     assert_eq!(answer, told);
     assert!(reused >= 5 * 64, "{reused} tokens reused");
-    assert!(house.close().await);
+    assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn opaque_blocks_come_back_as_they_were_put_whatever_is_accepted() {
-    let house = open(|settings| {
+    let fixture = open(|settings| {
         settings.cache.encoding = EncodingSettings {
             quantize: Some(true),
             ..EncodingSettings::default()
@@ -269,37 +272,37 @@ async fn opaque_blocks_come_back_as_they_were_put_whatever_is_accepted() {
         .flat_map(|at| (at / 7).to_le_bytes())
         .collect();
     let path = "/v1/kv/blocks/numbers";
-    let stored = send(house.http(Method::PUT, path).body(payload.clone())).await;
+    let stored = send(fixture.http(Method::PUT, path).body(payload.clone())).await;
     assert_eq!(stored.status(), 201);
     let raw_bytes = u64::try_from(payload.len()).expect("small");
-    assert!(used_bytes(&house).await < raw_bytes / 2, "kept smaller");
-    let found = send(house.http(Method::GET, path)).await;
+    assert!(used_bytes(&fixture).await < raw_bytes / 2, "kept smaller");
+    let found = send(fixture.http(Method::GET, path)).await;
     assert_eq!(found.status(), 200);
     assert_eq!(found.bytes().await.expect("a body"), payload);
-    let part = house
+    let part = fixture
         .http(Method::GET, path)
         .header("range", "bytes=4000-4099");
     let part = send(part).await;
     assert_eq!(part.status(), 206);
     assert_eq!(part.bytes().await.expect("a body"), payload[4_000..4_100]);
-    let batch = house
+    let batch = fixture
         .http(Method::POST, "/v1/kv/get")
         .json(&value!({"keys": ["numbers"]}));
     let batch = send(batch).await.bytes().await.expect("a body");
     assert!(batch.ends_with(&payload));
-    assert!(house.close().await);
+    assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_that_dies_costs_its_blocks_and_no_answer() {
-    let house = open(|settings| settings.cache.strategy = Strategy::Compressed).await;
-    let (told, _) = ask(&house, "default").await;
+    let fixture = open(|settings| settings.cache.strategy = Strategy::Compressed).await;
+    let (told, _) = ask(&fixture, "default").await;
     for shard in ["node/cache/shard-0", "node/cache/shard-1"] {
-        let dies = async { assert!(house.kill(shard)) };
-        let (answer, ()) = tokio::join!(ask(&house, "default"), dies);
+        let dies = async { assert!(fixture.kill(shard)) };
+        let (answer, ()) = tokio::join!(ask(&fixture, "default"), dies);
         assert_eq!(answer.0, told);
     }
-    let (again, _) = ask(&house, "default").await;
+    let (again, _) = ask(&fixture, "default").await;
     assert_eq!(again, told);
-    assert!(house.close().await);
+    assert!(fixture.close().await);
 }

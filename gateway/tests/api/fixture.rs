@@ -13,8 +13,8 @@ use ultrakv_config::{FlagValue, Rate, ServiceSettings, Settings, Sources, Warnin
 use ultrakv_gateway::{Gateway, GatewayParts, StartError};
 use ultrakv_model::{Engine, EngineOptions, ReferenceConfig};
 
-/// A node whose doors are open.
-pub(crate) struct House {
+/// A node with its listeners open.
+pub(crate) struct Fixture {
     gateway: Gateway,
     cluster: ClusterHandle,
     engine: Engine,
@@ -78,7 +78,7 @@ fn recorder() -> PrometheusHandle {
     PrometheusBuilder::new().build_recorder().handle()
 }
 
-impl House {
+impl Fixture {
     pub(crate) async fn open(settings: Settings) -> Self {
         Self::try_open(settings, Vec::new())
             .await

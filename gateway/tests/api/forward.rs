@@ -14,7 +14,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use ultrakv_config::TargetSettings;
 
-use crate::fixture::{House, audited, failure, json, send, settings_with_services};
+use crate::fixture::{Fixture, audited, failure, json, send, settings_with_services};
 
 const PROFILE: &str = r#"
 name: catalogue
@@ -68,12 +68,12 @@ async fn shop(State(asked): State<Arc<AtomicUsize>>, request: Request) -> Respon
     .into_response()
 }
 
-async fn house() -> House {
-    house_with(None).await
+async fn fixture() -> Fixture {
+    fixture_with(None).await
 }
 
 /// A house with a shop behind it, that writes its refusals there.
-async fn house_with(audit: Option<PathBuf>) -> House {
+async fn fixture_with(audit: Option<PathBuf>) -> Fixture {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
     let listener = listener.expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("its address"));
@@ -94,13 +94,13 @@ async fn house_with(audit: Option<PathBuf>) -> House {
     };
     settings.outbound.targets.insert("shop".to_owned(), shop);
     settings.outbound.targets.insert("vault".to_owned(), closed);
-    House::open(settings).await
+    Fixture::open(settings).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_route_may_be_another_service_behind_the_cache() {
-    let house = house().await;
-    let get = |path: &str| house.service("catalogue", Method::GET, path);
+    let fixture = fixture().await;
+    let get = |path: &str| fixture.service("catalogue", Method::GET, path);
     let first = get("/items/a%20b%3Fc?page=2").header("x-api-key", "for-this-door-only");
     let first = first.header("traceparent", format!("{TRACE}b7ad6b7169203331-01"));
     let (_, first) = json(first.header("x-request-id", "r-1")).await;
@@ -127,7 +127,7 @@ async fn a_route_may_be_another_service_behind_the_cache() {
     let kept = kept.expect("an answer from the cache");
     assert!(told.contains(&kept), "{kept} is not among {told:?}");
 
-    let change = house.service("catalogue", Method::POST, "/items/x");
+    let change = fixture.service("catalogue", Method::POST, "/items/x");
     let (_, changed) = json(change.json(&json!({"price": 5}))).await;
     assert_eq!(
         (&changed["uri"], &changed["body"]),
@@ -144,14 +144,14 @@ async fn a_route_may_be_another_service_behind_the_cache() {
 async fn what_the_other_server_refuses_is_not_written_down_as_our_refusal() {
     let folder = tempfile::tempdir().expect("a folder");
     let log = folder.path().join("audit.log");
-    let house = house_with(Some(log.clone())).await;
-    let ask = || house.service("catalogue", Method::GET, "/items/locked");
+    let fixture = fixture_with(Some(log.clone())).await;
+    let ask = || fixture.service("catalogue", Method::GET, "/items/locked");
     let theirs = send(ask()).await;
     assert_eq!(theirs.status(), 403);
     assert!(!theirs.headers().contains_key("set-cookie"));
     let ours = failure(ask().header("x-ultrakv-service", "default")).await;
     assert_eq!(ours, (403, "service_mismatch".to_owned()));
-    assert!(house.close().await, "nothing was cut off");
+    assert!(fixture.close().await, "nothing was cut off");
 
     let written = audited(&log, 1).await;
     assert_eq!(written.lines().count(), 1, "{written}");
@@ -164,7 +164,7 @@ async fn a_profile_that_would_pass_on_tokens_keeps_the_node_from_starting() {
     let profile = PROFILE.replace("fresh: 1h", "headers: [accept, Authorization]");
     std::fs::write(folder.path().join("catalogue.yaml"), profile).expect("written");
     let settings = settings_with_services(Some(folder.path()));
-    let Err(error) = House::try_open(settings, Vec::new()).await else {
+    let Err(error) = Fixture::try_open(settings, Vec::new()).await else {
         panic!("it was taken");
     };
     let told = error.to_string();
@@ -174,9 +174,9 @@ async fn a_profile_that_would_pass_on_tokens_keeps_the_node_from_starting() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_system_may_live_elsewhere_where_its_target_says_so() {
-    let house = house().await;
+    let fixture = fixture().await;
     let ask = |system: &str| {
-        let request = house.service("integration_system", Method::POST, "/api/v1/gateway/route");
+        let request = fixture.service("integration_system", Method::POST, "/api/v1/gateway/route");
         let body = json!({"target_system": system, "endpoint": "/stock", "data": {"of": "x"}});
         json(request.json(&body))
     };
@@ -185,7 +185,7 @@ async fn a_system_may_live_elsewhere_where_its_target_says_so() {
     assert_eq!(told["response"]["uri"], "/stock?of=x");
     let (status, refused) = ask("vault").await;
     assert_eq!((status, &refused["code"]), (404, &json!("system_unknown")));
-    let request = house.service("integration_system", Method::POST, "/api/v1/gateway/route");
+    let request = fixture.service("integration_system", Method::POST, "/api/v1/gateway/route");
     let part = json!({"target_system": "shop", "endpoint": "/stock/x", "method": "PATCH", "data": {"price": 5}});
     let (_, told) = json(request.json(&part)).await;
     let told = &told["response"];

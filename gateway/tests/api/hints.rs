@@ -3,11 +3,11 @@
 use reqwest::Method;
 use serde_json::{Value, json as value};
 
-use crate::fixture::{House, failure, json, send, settings};
+use crate::fixture::{Fixture, failure, json, send, settings};
 
 /// Every block of the node, as the policy sees it.
-async fn blocks(house: &House) -> Vec<Value> {
-    let (status, told) = json(house.admin(Method::GET, "/v1/policy?next=256")).await;
+async fn blocks(fixture: &Fixture) -> Vec<Value> {
+    let (status, told) = json(fixture.admin(Method::GET, "/v1/policy?next=256")).await;
     assert_eq!(status, 200, "{told}");
     let shards = told["shards"].as_array().expect("shards").iter();
     let next = shards.flat_map(|shard| shard["next"].as_array().expect("blocks").clone());
@@ -16,17 +16,17 @@ async fn blocks(house: &House) -> Vec<Value> {
 
 #[tokio::test]
 async fn a_next_use_is_told_of_blocks_that_are_there() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     for (name, query) in [("a", ""), ("b", ""), ("c", "&next_use_ms=60000")] {
         let path = format!("/v1/kv/blocks/{name}?tokens=4{query}");
-        let stored = send(house.http(Method::PUT, &path).body("bytes")).await;
+        let stored = send(fixture.http(Method::PUT, &path).body("bytes")).await;
         assert_eq!(stored.status(), 201);
     }
     let hint = value!({"keys": ["a", "nobody"], "next_use_ms": 60_000});
-    let request = house.http(Method::POST, "/v1/kv/hints").json(&hint);
+    let request = fixture.http(Method::POST, "/v1/kv/hints").json(&hint);
     let (status, told) = json(request).await;
     assert_eq!((status, &told["heard"]), (200, &value!(true)));
-    let blocks = blocks(&house).await;
+    let blocks = blocks(&fixture).await;
     let count = |is: fn(&Value) -> bool| blocks.iter().filter(|block| is(block)).count();
     assert_eq!(
         count(|block| block["because"]["expected"] == 1.0),
@@ -35,7 +35,7 @@ async fn a_next_use_is_told_of_blocks_that_are_there() {
     );
 
     let check = async |body: Value, code: &str| {
-        let refused = house.http(Method::POST, "/v1/kv/hints").json(&body);
+        let refused = fixture.http(Method::POST, "/v1/kv/hints").json(&body);
         assert_eq!(failure(refused).await, (400, code.to_owned()), "{body}");
     };
     check(
@@ -48,10 +48,10 @@ async fn a_next_use_is_told_of_blocks_that_are_there() {
 
 #[tokio::test]
 async fn a_conversation_says_when_it_goes_on_and_how_long_its_blocks_are_good() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let body = value!({"text": "a text of more than sixteen tokens, so that it fills whole blocks of them", "max_length": 20,
         "temperature": 0, "session_id": "s", "next_use_ms": 300_000, "pin": "soft", "ttl_ms": 3_600_000});
-    let request = house
+    let request = fixture
         .http(Method::POST, "/api/v1/kv-cache/process")
         .json(&body);
     let (status, told) = json(request).await;
@@ -59,7 +59,7 @@ async fn a_conversation_says_when_it_goes_on_and_how_long_its_blocks_are_good() 
     // The word is passed on after the answer.
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(120);
     loop {
-        let blocks = blocks(&house).await;
+        let blocks = blocks(&fixture).await;
         if blocks
             .iter()
             .any(|block| block["because"]["expected"] == 1.0)

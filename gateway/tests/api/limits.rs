@@ -6,7 +6,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use ultrakv_config::Rate;
 
-use crate::fixture::{House, json, once_it_keeps_entries, send, settings, settings_with_services};
+use crate::fixture::{
+    Fixture, json, once_it_keeps_entries, send, settings, settings_with_services,
+};
 
 const PROCESS: &str = "/api/v1/kv-cache/process";
 
@@ -28,8 +30,8 @@ async fn a_client_beyond_its_rate_is_refused_at_that_door_and_service_and_nowher
     settings.limits.engine_rate = a_day(2);
     let left = settings.services.get_mut("left").expect("a service");
     left.rate = Some(a_day(1));
-    let house = House::open(settings).await;
-    let models = || house.http(Method::GET, "/v1/models");
+    let fixture = Fixture::open(settings).await;
+    let models = || fixture.http(Method::GET, "/v1/models");
     for remaining in ["1", "0"] {
         let answer = send(models()).await;
         assert_eq!(answer.status(), 200);
@@ -45,33 +47,36 @@ async fn a_client_beyond_its_rate_is_refused_at_that_door_and_service_and_nowher
     let of_left = || models().header("x-ultrakv-service", "left");
     assert_eq!(send(of_left()).await.status(), 200);
     assert_eq!(send(of_left()).await.status(), 429);
-    let blocks = house.http(Method::GET, "/v1/kv/entries/none");
+    let blocks = fixture.http(Method::GET, "/v1/kv/entries/none");
     assert_eq!(
         send(blocks).await.status(),
         404,
         "blocks have a rate of their own"
     );
-    assert_eq!(send(house.http(Method::GET, "/health")).await.status(), 200);
     assert_eq!(
-        send(house.admin(Method::GET, "/status")).await.status(),
+        send(fixture.http(Method::GET, "/health")).await.status(),
         200
     );
-    assert!(house.close().await);
+    assert_eq!(
+        send(fixture.admin(Method::GET, "/status")).await.status(),
+        200
+    );
+    assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_see_and_set_what_services_may_use() {
     let mut settings = settings();
     settings.cache.page_bytes = 64 << 10;
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let (status, told) = json(
-        house
+        fixture
             .http(Method::POST, PROCESS)
             .json(&ask(&"word ".repeat(60))),
     )
     .await;
     assert_eq!(status, 200, "{told}");
-    let (status, told) = json(house.admin(Method::GET, "/v1/quotas")).await;
+    let (status, told) = json(fixture.admin(Method::GET, "/v1/quotas")).await;
     assert_eq!(status, 200);
     let of = |told: &Value, service: &str| {
         let services = told["services"].as_array().expect("a list");
@@ -88,7 +93,9 @@ async fn operators_see_and_set_what_services_may_use() {
     assert_eq!(of(&told, "left"), of(&told, "right"), "they share");
 
     let quota = json!({"bytes_max": 1_000_000, "requests_per_minute_max": 1});
-    let set = house.admin(Method::PUT, "/v1/quotas/default").json(&quota);
+    let set = fixture
+        .admin(Method::PUT, "/v1/quotas/default")
+        .json(&quota);
     let (status, told) = json(set).await;
     assert_eq!(
         (status, &of(&told, "default")["bytes_max"]),
@@ -99,32 +106,34 @@ async fn operators_see_and_set_what_services_may_use() {
         (json!({"bytes_max": 131_071}), "131072"),
         (json!({"tokens_max": 31}), "32"),
     ] {
-        let set = house.admin(Method::PUT, "/v1/quotas/default").json(&small);
+        let set = fixture
+            .admin(Method::PUT, "/v1/quotas/default")
+            .json(&small);
         let (status, told) = json(set).await;
         assert_eq!((status, &told["code"]), (409, &json!("quota_too_small")));
         let detail = told["detail"].as_str().expect("a sentence");
         assert!(detail.contains(least), "{detail}");
     }
-    let models = || house.http(Method::GET, "/v1/models");
+    let models = || fixture.http(Method::GET, "/v1/models");
     assert_eq!(send(models()).await.status(), 200);
     assert_eq!(send(models()).await.status(), 429, "all clients together");
-    let (status, told) = json(house.admin(Method::DELETE, "/v1/quotas/default")).await;
+    let (status, told) = json(fixture.admin(Method::DELETE, "/v1/quotas/default")).await;
     assert_eq!(
         (status, &of(&told, "default")["bytes_max"]),
         (200, &Value::Null)
     );
     assert_eq!(send(models()).await.status(), 200);
-    let set = house.admin(Method::PUT, "/v1/quotas/nobody").json(&quota);
+    let set = fixture.admin(Method::PUT, "/v1/quotas/nobody").json(&quota);
     let (status, told) = json(set).await;
     assert_eq!((status, &told["code"]), (409, &json!("unknown_service")));
-    assert!(house.close().await);
+    assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_keeps_its_order_and_tells_each_failure() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let requests = json!({"requests": [ask("one"), {"text": ""}, ask("two"), ask("one"), {"text": "a", "stream": true}]});
-    let batch = house.http(Method::POST, "/api/v1/kv-cache/process/batch");
+    let batch = fixture.http(Method::POST, "/api/v1/kv-cache/process/batch");
     let (status, told) = json(batch.json(&requests)).await;
     assert_eq!(status, 200, "{told}");
     assert_eq!(
@@ -136,19 +145,19 @@ async fn a_batch_keeps_its_order_and_tells_each_failure() {
     assert_eq!(result(3)["answer"]["metadata"]["coalesced"], true);
     assert_eq!(result(1)["error"]["param"], "requests[1].text");
     assert_eq!(result(4)["error"]["code"], "field_invalid");
-    let (_, alone) = json(house.http(Method::POST, PROCESS).json(&ask("two"))).await;
+    let (_, alone) = json(fixture.http(Method::POST, PROCESS).json(&ask("two"))).await;
     assert_eq!(result(2)["answer"]["result"], alone["result"]);
-    assert!(house.close().await);
+    assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_continues_with_only_what_is_new() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let say = async |text: &str| {
         let mut body = ask(text);
         body["session_id"] = json!("s");
         body["continues"] = json!(true);
-        let (status, told) = json(house.http(Method::POST, PROCESS).json(&body)).await;
+        let (status, told) = json(fixture.http(Method::POST, PROCESS).json(&body)).await;
         assert_eq!(status, 200, "{told}");
         told
     };
@@ -158,17 +167,17 @@ async fn a_session_continues_with_only_what_is_new() {
     assert!(tokens(&second, "prompt_tokens") > tokens(&first, "prompt_tokens"));
     assert!(tokens(&second, "reused_tokens") > 0, "{second}");
     assert!(tokens(&second, "computed_tokens") < tokens(&first, "prompt_tokens"));
-    assert!(house.close().await);
+    assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_services_rate_holds_at_the_doors_that_lead_to_it() {
     let mut settings = settings_with_services(None);
     settings.services.get_mut("bul").expect("a service").rate = Some(a_day(1));
-    let house = House::open(settings).await;
-    let own = house.service("bul", Method::GET, "/tasks");
+    let fixture = Fixture::open(settings).await;
+    let own = fixture.service("bul", Method::GET, "/tasks");
     assert_ne!(send(own).await.status(), 429);
-    let mounted = house.service("integration_system", Method::GET, "/api/v1/bul/tasks");
+    let mounted = fixture.service("integration_system", Method::GET, "/api/v1/bul/tasks");
     let refused = send(mounted).await;
     assert_eq!(refused.status(), 429);
     assert_eq!(refused.headers()["ratelimit-remaining"], "0");
@@ -178,12 +187,12 @@ async fn a_services_rate_holds_at_the_doors_that_lead_to_it() {
 async fn a_service_that_keeps_all_it_can_leaves_room_for_the_others() {
     let mut settings = settings();
     settings.cache.entry_bytes_max = 4 << 20;
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let put = async |service: &str, number: u32| {
         // One hash tag, so one shard.
         let path = format!("/v1/kv/entries/%7Btag%7D{number}");
         let put = || {
-            house
+            fixture
                 .http(Method::PUT, &path)
                 .header("x-ultrakv-service", service)
                 .body(vec![0; 64 << 10])

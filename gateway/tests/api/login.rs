@@ -8,36 +8,36 @@ use serde_json::{Value, json as body};
 use ultrakv_gateway::auth::users;
 
 use crate::fixture::{
-    House, failure, json, once_it_keeps_entries, send, settings, settings_with_services,
+    Fixture, failure, json, once_it_keeps_entries, send, settings, settings_with_services,
 };
 
 const PASSWORD: &str = "a long enough one";
 
-async fn house(folder: &Path, scope: &str) -> House {
+async fn fixture(folder: &Path, scope: &str) -> Fixture {
     let file = folder.join("users");
     let line = users::line("ana", &[scope.to_owned()], PASSWORD).expect("a line");
     fs::write(&file, line).expect("written");
     let mut settings = settings();
     settings.auth.user_file = Some(file);
-    House::open(settings).await
+    Fixture::open(settings).await
 }
 
-fn sign_in(house: &House, name: &str, password: &str) -> reqwest::RequestBuilder {
+fn sign_in(fixture: &Fixture, name: &str, password: &str) -> reqwest::RequestBuilder {
     let sent = body!({"username": name, "password": password});
-    house.http(Method::POST, "/api/v1/auth/login").json(&sent)
+    fixture.http(Method::POST, "/api/v1/auth/login").json(&sent)
 }
 
 #[tokio::test]
 async fn who_knows_the_password_gets_a_token_for_an_hour() {
     let folder = tempfile::tempdir().expect("a folder");
-    let house = house(folder.path(), "left:read").await;
-    let entry = house.http(Method::GET, "/v1/kv/entries/a");
+    let fixture = fixture(folder.path(), "left:read").await;
+    let entry = fixture.http(Method::GET, "/v1/kv/entries/a");
     assert_eq!(failure(entry).await, (401, "token_missing".to_owned()));
     for (name, password) in [("ana", "a long enough two"), ("eva", PASSWORD)] {
-        let refused = failure(sign_in(&house, name, password)).await;
+        let refused = failure(sign_in(&fixture, name, password)).await;
         assert_eq!(refused, (401, "login_wrong".to_owned()), "{name}");
     }
-    let answer = send(sign_in(&house, "ana", PASSWORD)).await;
+    let answer = send(sign_in(&fixture, "ana", PASSWORD)).await;
     assert_eq!(answer.status(), 200);
     assert_eq!(answer.headers()["cache-control"], "no-store");
     let answer: Value = answer.json().await.expect("JSON");
@@ -45,7 +45,7 @@ async fn who_knows_the_password_gets_a_token_for_an_hour() {
     assert_eq!(answer["expires_in"], 3600);
     let token = answer["access_token"].as_str().expect("a token");
     let entry = |method: Method| {
-        let request = house.http(method, "/v1/kv/entries/a").body("value");
+        let request = fixture.http(method, "/v1/kv/entries/a").body("value");
         request.bearer_auth(token)
     };
     let (status, problem) = json(entry(Method::GET)).await;
@@ -62,8 +62,8 @@ async fn who_knows_the_password_gets_a_token_for_an_hour() {
 
 #[tokio::test]
 async fn nobody_signs_in_where_there_are_no_users() {
-    let house = House::open(settings()).await;
-    let refused = failure(sign_in(&house, "ana", PASSWORD)).await;
+    let fixture = Fixture::open(settings()).await;
+    let refused = failure(sign_in(&fixture, "ana", PASSWORD)).await;
     assert_eq!(refused, (404, "login_off".to_owned()));
 }
 
@@ -77,15 +77,15 @@ async fn who_signs_in_at_a_services_door_reads_only_of_services_in_the_scopes() 
     fs::write(&file, lines.join("\n")).expect("written");
     let mut settings = settings_with_services(None);
     settings.auth.user_file = Some(file);
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let token = async |name: &str| {
-        let login = house.service(door, Method::POST, "/api/v1/auth/login");
+        let login = fixture.service(door, Method::POST, "/api/v1/auth/login");
         let (_, told) = json(login.json(&body!({"username": name, "password": PASSWORD}))).await;
         told["access_token"].as_str().expect("a token").to_owned()
     };
     let (ana, eva) = (token("ana").await, token("eva").await);
     let wanted = body!({"source_system": "bul", "target_system": "gamma_app", "operation": "content_types", "data": {}});
-    let route = || house.service(door, Method::POST, "/api/v1/gateway/systems/route");
+    let route = || fixture.service(door, Method::POST, "/api/v1/gateway/systems/route");
     let done = once_it_keeps_entries(|| route().bearer_auth(&ana).json(&wanted)).await;
     let done: Value = done.json().await.expect("JSON");
     let path = format!(
@@ -93,7 +93,7 @@ async fn who_signs_in_at_a_services_door_reads_only_of_services_in_the_scopes() 
         done["request_id"].as_str().expect("an id")
     );
     for (token, status) in [(&ana, 200), (&eva, 403)] {
-        let read = || house.service(door, Method::GET, &path).bearer_auth(token);
+        let read = || fixture.service(door, Method::GET, &path).bearer_auth(token);
         assert_eq!(once_it_keeps_entries(read).await.status(), status);
     }
 }

@@ -5,10 +5,10 @@ use std::net::{SocketAddr, TcpListener};
 use reqwest::Method;
 use ultrakv_gateway::StartError;
 
-use crate::fixture::{House, send, settings};
+use crate::fixture::{Fixture, send, settings};
 
 async fn refused(settings: ultrakv_config::Settings) -> StartError {
-    match House::try_open(settings, Vec::new()).await {
+    match Fixture::try_open(settings, Vec::new()).await {
         Ok(_) => panic!("the doors opened"),
         Err(error) => error,
     }
@@ -68,7 +68,7 @@ async fn a_door_that_others_can_reach_needs_tokens() {
     let tokens = folder.path().join("tokens");
     std::fs::write(&tokens, "default default-token-0123456\n").expect("written");
     with_http.auth.token_file = Some(tokens);
-    House::open(with_http).await;
+    Fixture::open(with_http).await;
 }
 
 #[tokio::test]
@@ -86,13 +86,16 @@ async fn a_token_file_that_cannot_be_used_keeps_the_doors_shut() {
 
 #[tokio::test]
 async fn closed_doors_are_closed() {
-    let house = House::open(settings()).await;
-    assert_eq!(send(house.http(Method::GET, "/health")).await.status(), 200);
-    let (http, admin) = (
-        house.http(Method::GET, "/health"),
-        house.admin(Method::GET, "/health"),
+    let fixture = Fixture::open(settings()).await;
+    assert_eq!(
+        send(fixture.http(Method::GET, "/health")).await.status(),
+        200
     );
-    assert!(house.close().await, "nothing was cut off");
+    let (http, admin) = (
+        fixture.http(Method::GET, "/health"),
+        fixture.admin(Method::GET, "/health"),
+    );
+    assert!(fixture.close().await, "nothing was cut off");
     assert!(http.send().await.is_err_and(|error| error.is_connect()));
     assert!(admin.send().await.is_err_and(|error| error.is_connect()));
 }

@@ -4,30 +4,30 @@ use reqwest::Method;
 use serde_json::json as body;
 use ultrakv_cluster::{LayoutReport, NodeId};
 
-use crate::fixture::{House, failure, json, send, settings};
+use crate::fixture::{Fixture, failure, json, send, settings};
 
 /// A job that there is not.
 const JOB: &str = "00000000000000000000000000000003";
 
 #[tokio::test]
 async fn one_node_shows_its_cluster_and_says_what_it_cannot_do_alone() {
-    let house = House::open(settings()).await;
-    let (status, cluster) = json(house.admin(Method::GET, "/v1/cluster/status")).await;
+    let fixture = Fixture::open(settings()).await;
+    let (status, cluster) = json(fixture.admin(Method::GET, "/v1/cluster/status")).await;
     assert_eq!(
         (status, cluster["slots_owned"].as_u64()),
         (200, Some(16_384))
     );
-    let (status, layout) = json(house.admin(Method::GET, "/v1/cluster/layout")).await;
+    let (status, layout) = json(fixture.admin(Method::GET, "/v1/cluster/layout")).await;
     assert_eq!(status, 200);
     let layout: LayoutReport = serde_json::from_value(layout).expect("a layout");
     assert_eq!(cluster["node_id"], layout.node_id.to_string());
     assert_eq!((layout.nodes.len(), layout.nodes[0].owned), (1, 16_384));
-    let (status, jobs) = json(house.admin(Method::GET, "/v1/cluster/jobs")).await;
+    let (status, jobs) = json(fixture.admin(Method::GET, "/v1/cluster/jobs")).await;
     assert_eq!((status, jobs), (200, body!({"jobs": []})));
 
     let own = layout.node_id;
     let nobody = NodeId::from_u128(7);
-    let post = |path: String| house.admin(Method::POST, &path);
+    let post = |path: String| fixture.admin(Method::POST, &path);
     for (path, status, code) in [
         (format!("/v1/nodes/{own}/drain"), 409, "last_member"),
         (format!("/v1/nodes/{own}/leave"), 409, "last_member"),
@@ -47,7 +47,7 @@ async fn one_node_shows_its_cluster_and_says_what_it_cannot_do_alone() {
         let told = failure(post(path.clone())).await;
         assert_eq!(told, (status, code.to_owned()), "{path}");
     }
-    let absent = failure(house.admin(Method::GET, &format!("/v1/cluster/jobs/{JOB}"))).await;
+    let absent = failure(fixture.admin(Method::GET, &format!("/v1/cluster/jobs/{JOB}"))).await;
     assert_eq!(absent, (404, "unknown_job".to_owned()));
     let (_, problem) = json(post("/v1/cluster/rebalance".to_owned())).await;
     assert!(
@@ -60,8 +60,8 @@ async fn one_node_shows_its_cluster_and_says_what_it_cannot_do_alone() {
 
 #[tokio::test]
 async fn bodies_are_read_or_refused_before_the_cluster_is_asked() {
-    let house = House::open(settings()).await;
-    let own = house.node_id();
+    let fixture = Fixture::open(settings()).await;
+    let own = fixture.node_id();
     let throttle = format!("/v1/cluster/jobs/{JOB}/throttle");
     let drain = format!("/v1/nodes/{own}/drain");
     let join = "/v1/node/join".to_owned();
@@ -99,7 +99,7 @@ async fn bodies_are_read_or_refused_before_the_cluster_is_asked() {
         (&join, body!({"seeds": [7]}), 400, "field_invalid"),
         (&join, body!({}), 400, "field_invalid"),
     ] {
-        let told = failure(house.admin(Method::POST, path).json(&sent)).await;
+        let told = failure(fixture.admin(Method::POST, path).json(&sent)).await;
         assert_eq!(told, (status, code.to_owned()), "{path} {sent}");
     }
 }
@@ -112,8 +112,8 @@ async fn with_tokens_only_admin_operates_the_cluster() {
     std::fs::write(&tokens, text).expect("written");
     let mut settings = settings();
     settings.auth.token_file = Some(tokens);
-    let house = House::open(settings).await;
-    let own = house.node_id();
+    let fixture = Fixture::open(settings).await;
+    let own = fixture.node_id();
     for (method, path) in [
         (Method::GET, "/v1/cluster/status".to_owned()),
         (Method::GET, "/v1/cluster/layout".to_owned()),
@@ -127,7 +127,7 @@ async fn with_tokens_only_admin_operates_the_cluster() {
         (Method::POST, format!("/v1/nodes/{own}/forget")),
         (Method::POST, "/v1/node/join".to_owned()),
     ] {
-        let ask = || house.admin(method.clone(), &path);
+        let ask = || fixture.admin(method.clone(), &path);
         let stranger = failure(ask()).await;
         assert_eq!(stranger, (401, "token_missing".to_owned()), "{path}");
         let other = failure(ask().bearer_auth("default-token-0123456")).await;
@@ -139,9 +139,9 @@ async fn with_tokens_only_admin_operates_the_cluster() {
 
 #[tokio::test]
 async fn a_node_that_is_about_to_stop_says_so_and_serves_on() {
-    let house = House::open(settings()).await;
-    house.announce_stop();
-    let (status, readiness) = json(house.admin(Method::GET, "/readyz?degraded=ok")).await;
+    let fixture = Fixture::open(settings()).await;
+    fixture.announce_stop();
+    let (status, readiness) = json(fixture.admin(Method::GET, "/readyz?degraded=ok")).await;
     assert_eq!(
         (status, readiness["status"].as_str()),
         (503, Some("draining"))
@@ -152,7 +152,7 @@ async fn a_node_that_is_about_to_stop_says_so_and_serves_on() {
         (failed.len(), failed[0]["name"].as_str()),
         (1, Some("draining"))
     );
-    let (status, _) = json(house.http(Method::GET, "/v1/models")).await;
+    let (status, _) = json(fixture.http(Method::GET, "/v1/models")).await;
     assert_eq!(status, 200);
-    assert!(house.close().await);
+    assert!(fixture.close().await);
 }

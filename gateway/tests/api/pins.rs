@@ -3,31 +3,31 @@
 use reqwest::Method;
 use serde_json::{Value, json as value};
 
-use crate::fixture::{House, failure, json, send, settings};
+use crate::fixture::{Fixture, failure, json, send, settings};
 
-async fn ask(house: &House, method: Method, body: &Value) -> Value {
-    let (status, told) = json(house.admin(method, "/v1/pins").json(body)).await;
+async fn ask(fixture: &Fixture, method: Method, body: &Value) -> Value {
+    let (status, told) = json(fixture.admin(method, "/v1/pins").json(body)).await;
     assert_eq!(status, 200, "{told}");
     told
 }
 
 #[tokio::test]
 async fn an_operator_keeps_a_block_and_lets_it_go() {
-    let house = House::open(settings()).await;
-    let stored = house.http(Method::PUT, "/v1/kv/blocks/kept");
+    let fixture = Fixture::open(settings()).await;
+    let stored = fixture.http(Method::PUT, "/v1/kv/blocks/kept");
     let stored = stored.body(vec![7_u8; 5_000]);
     assert_eq!(send(stored).await.status(), 201);
     let both = value!({"service": "default", "keys": ["kept", "missing"]});
-    let told = ask(&house, Method::PUT, &both).await;
+    let told = ask(&fixture, Method::PUT, &both).await;
     assert_eq!(told, value!({"pins": ["pinned", "absent"]}));
 
     let path = "/v1/policy/explain?key=kept";
-    let (_, standing) = json(house.admin(Method::GET, path)).await;
+    let (_, standing) = json(fixture.admin(Method::GET, path)).await;
     assert_eq!(
         (&standing["pin"], &standing["can_go"]),
         (&"hard".into(), &false.into())
     );
-    let (_, pins) = json(house.admin(Method::GET, "/v1/pins")).await;
+    let (_, pins) = json(fixture.admin(Method::GET, "/v1/pins")).await;
     let pin = &pins["pins"][0];
     assert_eq!(
         (&pin["shares"], &pin["bytes"]),
@@ -35,9 +35,9 @@ async fn an_operator_keeps_a_block_and_lets_it_go() {
     );
     assert_eq!(pin["key"], standing["key"]);
 
-    let told = ask(&house, Method::DELETE, &both).await;
+    let told = ask(&fixture, Method::DELETE, &both).await;
     assert_eq!(told, value!({"unpinned": 1}));
-    let (_, pins) = json(house.admin(Method::GET, "/v1/pins")).await;
+    let (_, pins) = json(fixture.admin(Method::GET, "/v1/pins")).await;
     assert_eq!(pins, value!({"pins": []}));
 
     for (body, expected) in [
@@ -48,7 +48,7 @@ async fn an_operator_keeps_a_block_and_lets_it_go() {
             (404, "unknown_service"),
         ),
     ] {
-        let (status, code) = failure(house.admin(Method::PUT, "/v1/pins").json(&body)).await;
+        let (status, code) = failure(fixture.admin(Method::PUT, "/v1/pins").json(&body)).await;
         assert_eq!((status, code.as_str()), expected, "{body}");
     }
 }

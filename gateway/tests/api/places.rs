@@ -5,7 +5,7 @@ use std::fs;
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::fixture::{House, audited, failure, send, settings, settings_with_services};
+use crate::fixture::{Fixture, audited, failure, send, settings, settings_with_services};
 
 const ORIGIN: &str = "https://tools.example.com";
 
@@ -15,16 +15,16 @@ async fn a_door_answers_nobody_whom_it_denies_and_believes_only_its_proxies() {
     settings.http.trusted_proxies = vec!["127.0.0.0/8".parse().expect("a network")];
     settings.http.deny = vec!["198.51.100.0/24".parse().expect("a network")];
     settings.admin.deny = vec!["198.51.100.0/24".parse().expect("a network")];
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let from = |address: &str| {
-        let request = house.http(Method::GET, "/health");
+        let request = fixture.http(Method::GET, "/health");
         request.header("x-forwarded-for", address)
     };
     assert_eq!(send(from("203.0.113.7")).await.status(), 200);
     let refused = (403, "address_refused".to_owned());
     assert_eq!(failure(from("198.51.100.7")).await, refused);
     assert_eq!(failure(from("203.0.113.7, 198.51.100.7")).await, refused);
-    let admin = house.admin(Method::GET, "/livez");
+    let admin = fixture.admin(Method::GET, "/livez");
     let admin = send(admin.header("x-forwarded-for", "198.51.100.7")).await;
     assert_eq!(admin.status(), 200, "no proxy is trusted there");
 }
@@ -33,9 +33,9 @@ async fn a_door_answers_nobody_whom_it_denies_and_believes_only_its_proxies() {
 async fn pages_of_named_origins_may_call_and_no_others() {
     let mut settings = settings();
     settings.http.cors_origins = vec![ORIGIN.to_owned()];
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let ask = |method: Method, origin: &str| {
-        let request = house.http(method, "/v1/models").header("origin", origin);
+        let request = fixture.http(method, "/v1/models").header("origin", origin);
         request.header("access-control-request-method", "POST")
     };
     let allowed = |answer: &reqwest::Response| {
@@ -66,21 +66,21 @@ async fn refusals_and_changes_are_written_down_without_secrets() {
     let mut settings = settings();
     settings.auth.token_file = Some(tokens);
     settings.audit.file = Some(log.clone());
-    let house = House::open(settings).await;
-    let wrong = house.http(Method::GET, "/v1/models?secret=query");
+    let fixture = Fixture::open(settings).await;
+    let wrong = fixture.http(Method::GET, "/v1/models?secret=query");
     send(wrong.bearer_auth("a-wrong-token-0123456789")).await;
-    let made = house.admin(Method::POST, "/v1/tokens");
+    let made = fixture.admin(Method::POST, "/v1/tokens");
     let made = made.bearer_auth("admin-token-0123456789");
     let sent = serde_json::json!({"name": "ci", "scopes": ["left:read"]});
     assert_eq!(send(made.json(&sent)).await.status(), 201);
-    let looked = house.admin(Method::GET, "/v1/tokens");
+    let looked = fixture.admin(Method::GET, "/v1/tokens");
     assert_eq!(
         send(looked.bearer_auth("admin-token-0123456789"))
             .await
             .status(),
         200
     );
-    assert!(house.close().await, "nothing was cut off");
+    assert!(fixture.close().await, "nothing was cut off");
 
     let written = audited(&log, 2).await;
     for secret in ["0123456789", "secret", "ukv_"] {
@@ -125,7 +125,7 @@ async fn a_service_answers_only_where_its_profile_allows_by_whichever_way() {
     fs::write(folder.path().join("office.yaml"), OFFICE).expect("written");
     let mut settings = settings_with_services(Some(folder.path()));
     settings.http.trusted_proxies = vec!["127.0.0.0/8".parse().expect("a network")];
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let from = |request: reqwest::RequestBuilder, address: &str| {
         send(request.header("x-forwarded-for", address))
     };
@@ -136,7 +136,7 @@ async fn a_service_answers_only_where_its_profile_allows_by_whichever_way() {
         ("198.51.100.7", 403),
     ] {
         for path in ["/word", "/", "/api/v1/none"] {
-            let answer = from(house.service("office", Method::GET, path), address).await;
+            let answer = from(fixture.service("office", Method::GET, path), address).await;
             let expected = if status == 200 && path.ends_with("none") {
                 404
             } else {
@@ -144,14 +144,14 @@ async fn a_service_answers_only_where_its_profile_allows_by_whichever_way() {
             };
             assert_eq!(answer.status(), expected, "{path} from {address}");
         }
-        let models = house.http(Method::GET, "/v1/models");
+        let models = fixture.http(Method::GET, "/v1/models");
         let answer = from(models.header("x-ultrakv-service", "office"), address).await;
         assert_eq!(answer.status(), status, "the main door from {address}");
-        let models = house.http(Method::GET, "/v1/models");
+        let models = fixture.http(Method::GET, "/v1/models");
         assert_eq!(from(models, address).await.status(), 200, "another service");
 
         // Another service passes the request on.
-        let request = house.service("integration_system", Method::POST, "/api/v1/gateway/route");
+        let request = fixture.service("integration_system", Method::POST, "/api/v1/gateway/route");
         let passed = from(request.json(&route), address).await;
         let passed: Value = passed.json().await.expect("JSON");
         assert_eq!(passed["status_code"], status, "{passed}");

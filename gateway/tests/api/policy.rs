@@ -3,31 +3,31 @@
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::fixture::{House, failure, json, send, settings};
+use crate::fixture::{Fixture, failure, json, send, settings};
 
 /// Stores a block as a service.
-async fn put(house: &House, service: &str, name: &str, query: &str) {
+async fn put(fixture: &Fixture, service: &str, name: &str, query: &str) {
     let path = format!("/v1/kv/blocks/{name}?tokens=4{query}");
-    let request = house.http(Method::PUT, &path).body(vec![7_u8; 5_000]);
+    let request = fixture.http(Method::PUT, &path).body(vec![7_u8; 5_000]);
     let stored = send(request.header("x-ultrakv-service", service)).await;
     assert_eq!(stored.status(), 201, "{name}");
 }
 
-async fn explain(house: &House, query: &str) -> Value {
+async fn explain(fixture: &Fixture, query: &str) -> Value {
     let path = format!("/v1/policy/explain?{query}");
-    let (status, told) = json(house.admin(Method::GET, &path)).await;
+    let (status, told) = json(fixture.admin(Method::GET, &path)).await;
     assert_eq!(status, 200, "{query}: {told}");
     told
 }
 
 #[tokio::test]
 async fn the_blocks_that_go_next_are_told_and_each_can_be_explained() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     for name in ["a", "b", "c"] {
-        put(&house, "left", name, "&depth=5").await;
+        put(&fixture, "left", name, "&depth=5").await;
     }
-    put(&house, "default", "pinned", "&pin=soft").await;
-    let (status, told) = json(house.admin(Method::GET, "/v1/policy")).await;
+    put(&fixture, "default", "pinned", "&pin=soft").await;
+    let (status, told) = json(fixture.admin(Method::GET, "/v1/policy")).await;
     assert_eq!(status, 200, "{told}");
     assert_eq!(
         (&told["strategy"], &told["policy"]),
@@ -46,7 +46,7 @@ async fn the_blocks_that_go_next_are_told_and_each_can_be_explained() {
     assert_eq!(next.len(), 4, "{told}");
     for block in next {
         let key = block["key"].as_str().expect("a key");
-        let told = explain(&house, &format!("key={key}")).await;
+        let told = explain(&fixture, &format!("key={key}")).await;
         assert_eq!(&told, block);
         assert_eq!(
             (&told["kind"], &told["can_go"]),
@@ -65,28 +65,28 @@ async fn the_blocks_that_go_next_are_told_and_each_can_be_explained() {
             assert_eq!((&told["depth"], &told["tokens"]), (&5.into(), &4.into()));
         }
     }
-    let (_, few) = json(house.admin(Method::GET, "/v1/policy?next=0")).await;
+    let (_, few) = json(fixture.admin(Method::GET, "/v1/policy?next=0")).await;
     assert_eq!(few["shards"][0]["next"], serde_json::json!([]));
-    let many = failure(house.admin(Method::GET, "/v1/policy?next=257")).await;
+    let many = failure(fixture.admin(Method::GET, "/v1/policy?next=257")).await;
     assert_eq!(many, (400, "next_invalid".to_owned()));
 }
 
 #[tokio::test]
 async fn a_name_is_explained_as_the_block_or_the_entry_that_its_service_has() {
-    let house = House::open(settings()).await;
-    put(&house, "left", "both", "").await;
+    let fixture = Fixture::open(settings()).await;
+    put(&fixture, "left", "both", "").await;
     for (name, class) in [("both", "kept"), ("answer", "cached")] {
         let path = format!("/v1/kv/entries/{name}?class={class}&ttl_ms=60000");
-        let request = house.http(Method::PUT, &path).body("value");
+        let request = fixture.http(Method::PUT, &path).body("value");
         let written = send(request.header("x-ultrakv-service", "left")).await;
         assert_eq!(written.status(), 200, "{name}");
     }
-    let block = explain(&house, "key=both&service=right").await;
+    let block = explain(&fixture, "key=both&service=right").await;
     assert_eq!(
         (&block["kind"], &block["tokens"]),
         (&"block".into(), &4.into())
     );
-    let entry = explain(&house, "key=both&service=left&kind=entry").await;
+    let entry = explain(&fixture, "key=both&service=left&kind=entry").await;
     assert_eq!(
         (&entry["kind"], &entry["class"]),
         (&"entry".into(), &"kept".into())
@@ -96,7 +96,7 @@ async fn a_name_is_explained_as_the_block_or_the_entry_that_its_service_has() {
         (&false.into(), &Value::Null)
     );
     assert!(entry.get("shard").is_none(), "{entry}");
-    let cached = explain(&house, "key=answer&service=left").await;
+    let cached = explain(&fixture, "key=answer&service=left").await;
     assert_eq!(
         (&cached["class"], &cached["bytes"]),
         (&"cached".into(), &5.into())
@@ -105,7 +105,7 @@ async fn a_name_is_explained_as_the_block_or_the_entry_that_its_service_has() {
 
     let refused = |query: &str| {
         let path = format!("/v1/policy/explain?{query}");
-        failure(house.admin(Method::GET, &path))
+        failure(fixture.admin(Method::GET, &path))
     };
     let missing = (404, "explain_missing".to_owned());
     assert_eq!(refused("key=both").await, missing, "another service's");
@@ -122,15 +122,15 @@ async fn a_name_is_explained_as_the_block_or_the_entry_that_its_service_has() {
 async fn another_policy_tells_its_own_numbers() {
     let mut settings = settings();
     settings.cache.policy = Some("s3-fifo".to_owned());
-    let house = House::open(settings).await;
-    put(&house, "default", "a", "").await;
-    let told = explain(&house, "key=a").await;
+    let fixture = Fixture::open(settings).await;
+    put(&fixture, "default", "a", "").await;
+    let told = explain(&fixture, "key=a").await;
     assert_eq!(told["class"], "small");
-    let (_, policy) = json(house.admin(Method::GET, "/v1/policy")).await;
+    let (_, policy) = json(fixture.admin(Method::GET, "/v1/policy")).await;
     assert_eq!(policy["policy"], "s3-fifo");
     let classes = policy["shards"][0]["classes"].as_array().expect("classes");
     let names: Vec<_> = classes.iter().map(|class| &class["name"]).collect();
     assert_eq!(names, ["small", "main"]);
-    let (_, status) = json(house.admin(Method::GET, "/status")).await;
+    let (_, status) = json(fixture.admin(Method::GET, "/status")).await;
     assert_eq!(status["policy"], "s3-fifo");
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::fixture::{House, json, send, settings};
+use crate::fixture::{Fixture, json, send, settings};
 
 /// Every operation of a document: method, path with its parameters filled in, and its description.
 fn operations(document: &Value) -> Vec<(Method, String, &Value)> {
@@ -47,13 +47,13 @@ fn references<'d>(value: &'d Value, found: &mut Vec<&'d str>) {
 
 #[tokio::test]
 async fn every_documented_route_is_served() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     for admin in [false, true] {
         let ask = |method: Method, path: &str| {
             if admin {
-                house.admin(method, path)
+                fixture.admin(method, path)
             } else {
-                house.http(method, path)
+                fixture.http(method, path)
             }
         };
         let (status, document) = json(ask(Method::GET, "/openapi.json")).await;
@@ -199,8 +199,8 @@ fn no_two_types_share_a_schema() {
 
 #[tokio::test]
 async fn the_page_needs_nothing_from_elsewhere() {
-    let house = House::open(settings()).await;
-    let page = send(house.http(Method::GET, "/docs/")).await;
+    let fixture = Fixture::open(settings()).await;
+    let page = send(fixture.http(Method::GET, "/docs/")).await;
     assert_eq!(page.status(), 200);
     let page = page.text().await.expect("the page");
     let assets: Vec<&str> = page
@@ -211,10 +211,10 @@ async fn the_page_needs_nothing_from_elsewhere() {
     for asset in assets {
         assert!(!asset.contains("//"), "{asset} comes from elsewhere");
         let path = format!("/docs/{}", asset.trim_start_matches("./"));
-        let answer = send(house.admin(Method::GET, &path)).await;
+        let answer = send(fixture.admin(Method::GET, &path)).await;
         assert_eq!(answer.status(), 200, "{path}");
     }
-    let start = send(house.http(Method::GET, "/docs/swagger-initializer.js")).await;
+    let start = send(fixture.http(Method::GET, "/docs/swagger-initializer.js")).await;
     assert!(
         start
             .text()
@@ -222,7 +222,7 @@ async fn the_page_needs_nothing_from_elsewhere() {
             .expect("the script")
             .contains("/openapi.json")
     );
-    let missing = send(house.http(Method::GET, "/docs/nothing-here.js")).await;
+    let missing = send(fixture.http(Method::GET, "/docs/nothing-here.js")).await;
     assert_eq!(missing.status(), 404);
     assert_eq!(
         missing.headers()["content-type"],

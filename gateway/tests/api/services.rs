@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    House, failure, in_the_end, json, once_it_keeps_entries, remembered, send,
+    Fixture, failure, in_the_end, json, once_it_keeps_entries, remembered, send,
     settings_with_services,
 };
 
@@ -34,19 +34,19 @@ routes:
       reused: "{{ result.reused_tokens }}"
 "#;
 
-async fn house_with(profile: &str) -> House {
+async fn fixture_with(profile: &str) -> Fixture {
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::write(folder.path().join("seventh.yaml"), profile).expect("written");
-    House::open(settings_with_services(Some(folder.path()))).await
+    Fixture::open(settings_with_services(Some(folder.path()))).await
 }
 
 #[tokio::test]
 async fn a_seventh_service_is_a_seventh_file() {
-    let house = house_with(SEVENTH).await;
-    assert!(house.services().contains(&"haiku".to_owned()));
+    let fixture = fixture_with(SEVENTH).await;
+    assert!(fixture.services().contains(&"haiku".to_owned()));
     let ask = |season: &str, about: &str| {
         let path = format!("/haiku/{season}");
-        let request = house.service("haiku", Method::POST, &path);
+        let request = fixture.service("haiku", Method::POST, &path);
         json(request.json(&json!({"about": about})))
     };
     let (status, first) = ask("winter", "a crow").await;
@@ -70,16 +70,16 @@ async fn a_seventh_service_is_a_seventh_file() {
     assert_eq!(other["cache_hit"], false, "it was written anew");
 
     // A body may repeat what the path says.
-    let repeated = house.service("haiku", Method::POST, "/haiku/spring");
+    let repeated = fixture.service("haiku", Method::POST, "/haiku/spring");
     let repeated = repeated.json(&json!({"about": "a lark", "season": "spring"}));
     assert_eq!(json(repeated).await.0, 201);
 }
 
 #[tokio::test]
 async fn a_wrong_request_is_told_its_field_in_its_callers_language() {
-    let house = house_with(SEVENTH).await;
+    let fixture = fixture_with(SEVENTH).await;
     let ask = |language: &'static str, body: Value| {
-        let request = house.service("haiku", Method::POST, "/haiku/spring");
+        let request = fixture.service("haiku", Method::POST, "/haiku/spring");
         json(request.header("accept-language", language).json(&body))
     };
     let rows = [
@@ -141,7 +141,7 @@ async fn a_wrong_request_is_told_its_field_in_its_callers_language() {
 
 #[tokio::test]
 async fn every_door_says_what_went_wrong_in_its_callers_language() {
-    let house = house_with(SEVENTH).await;
+    let fixture = fixture_with(SEVENTH).await;
     let rows = [
         (
             "en",
@@ -151,14 +151,16 @@ async fn every_door_says_what_went_wrong_in_its_callers_language() {
         ("es", "no existe esa ruta", "aquí no se sirve ese modelo"),
     ];
     for (language, no_route, no_model) in rows {
-        let lost = house.http(Method::GET, "/nothing/of/this/name");
+        let lost = fixture.http(Method::GET, "/nothing/of/this/name");
         let (status, told) = json(lost.header("accept-language", language)).await;
         assert_eq!((status, &told["code"]), (404, &json!("route_unknown")));
         let detail = told["detail"].as_str().unwrap_or_default();
         assert!(detail.starts_with(no_route), "{told}");
         // OpenAI's shape says the same.
         let body = json!({"model": "none", "messages": [{"role": "user", "content": "x"}]});
-        let chat = house.http(Method::POST, "/v1/chat/completions").json(&body);
+        let chat = fixture
+            .http(Method::POST, "/v1/chat/completions")
+            .json(&body);
         let (status, told) = json(chat.header("accept-language", language)).await;
         assert_eq!(
             (status, &told["error"]["code"]),
@@ -180,9 +182,10 @@ fn filled(path: &str) -> String {
 
 #[tokio::test]
 async fn every_documented_route_of_every_service_is_served() {
-    let house = house_with(SEVENTH).await;
-    for service in house.services() {
-        let (status, document) = json(house.service(&service, Method::GET, "/openapi.json")).await;
+    let fixture = fixture_with(SEVENTH).await;
+    for service in fixture.services() {
+        let (status, document) =
+            json(fixture.service(&service, Method::GET, "/openapi.json")).await;
         assert_eq!(status, 200);
         let waits = document.pointer("/components/parameters/RequestTimeout/name");
         assert_eq!(waits, Some(&json!("x-request-timeout")), "{service}");
@@ -190,7 +193,7 @@ async fn every_documented_route_of_every_service_is_served() {
         for (path, item) in paths {
             for (method, operation) in item.as_object().expect("methods") {
                 let method: Method = method.to_uppercase().parse().expect("a method");
-                let ask = || house.service(&service, method.clone(), &filled(path));
+                let ask = || fixture.service(&service, method.clone(), &filled(path));
                 let answer = once_it_keeps_entries(ask).await;
                 let status = answer.status().as_u16();
                 let body = answer.text().await.expect("a body");
@@ -208,7 +211,7 @@ async fn every_documented_route_of_every_service_is_served() {
             }
         }
         for page in ["/", "/health", "/docs/"] {
-            let ask = || house.service(&service, Method::GET, page);
+            let ask = || fixture.service(&service, Method::GET, page);
             let answer = once_it_keeps_entries(ask).await;
             assert_eq!(answer.status(), 200, "{service}{page}");
         }
@@ -242,7 +245,7 @@ async fn a_profile_that_cannot_be_is_refused_with_its_place() {
         assert_ne!(profile, SEVENTH, "{good}");
         std::fs::write(folder.path().join("seventh.yaml"), profile).expect("written");
         let settings = settings_with_services(Some(folder.path()));
-        let Err(error) = House::try_open(settings, Vec::new()).await else {
+        let Err(error) = Fixture::try_open(settings, Vec::new()).await else {
             panic!("{bad} was taken");
         };
         let told = error.to_string();
@@ -256,8 +259,8 @@ async fn a_profile_that_cannot_be_is_refused_with_its_place() {
 
 #[tokio::test]
 async fn a_service_is_asked_at_its_own_door_only() {
-    let house = house_with(SEVENTH).await;
-    let request = house.service("haiku", Method::POST, "/haiku/spring");
+    let fixture = fixture_with(SEVENTH).await;
+    let request = fixture.service("haiku", Method::POST, "/haiku/spring");
     let request = request.header("x-ultrakv-service", "default");
     let refused = failure(request.json(&json!({"about": "x"}))).await;
     assert_eq!(refused, (403, "service_mismatch".to_owned()));
@@ -290,9 +293,9 @@ fn joined(events: &[(String, Value)]) -> (String, &Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_asks_for_events_reads_the_answer_while_it_is_written() {
-    let house = house_with(SEVENTH).await;
+    let fixture = fixture_with(SEVENTH).await;
     let ask = |about: &str| {
-        let request = house.service("haiku", Method::POST, "/haiku/autumn");
+        let request = fixture.service("haiku", Method::POST, "/haiku/autumn");
         request.json(&json!({"about": about, "lines": 9}))
     };
     let in_events = |about: &str| ask(about).header("accept", "text/event-stream");
@@ -315,18 +318,18 @@ async fn whoever_asks_for_events_reads_the_answer_while_it_is_written() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_answer_in_events_is_kept_as_any_other_and_never_passed_on_in_pieces() {
-    let house = House::open(settings_with_services(None)).await;
+    let fixture = Fixture::open(settings_with_services(None)).await;
     let wanted =
         json!({"content_type": "email", "topic": "Streams", "length": "short", "stream": true});
     let post = |service: &str, path: &str, body: &Value| {
-        house.service(service, Method::POST, path).json(body)
+        fixture.service(service, Method::POST, path).json(body)
     };
     let told = events(post("gamma_app", "/api/v1/content/generate", &wanted)).await;
     let (text, answer) = joined(&told);
     assert_eq!(answer["content"]["text"], json!(text));
     let id = answer["content_id"].as_str().expect("an id");
     let path = format!("/api/v1/content/suggestions/{id}");
-    let kept = once_it_keeps_entries(|| house.service("gamma_app", Method::GET, &path)).await;
+    let kept = once_it_keeps_entries(|| fixture.service("gamma_app", Method::GET, &path)).await;
     assert_eq!(kept.status(), 200);
 
     let passed = json!({

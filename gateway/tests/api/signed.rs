@@ -7,12 +7,12 @@ use aws_lc_rs::{digest, hmac};
 use reqwest::{Method, RequestBuilder};
 use ultrakv_config::Rate;
 
-use crate::fixture::{House, failure, send, settings};
+use crate::fixture::{Fixture, failure, send, settings};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const PATH: &str = "/v1/kv/entries/a?class=cached";
 
-async fn house(forgeries_max: u32) -> House {
+async fn fixture(forgeries_max: u32) -> Fixture {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("signers");
     fs::write(&file, format!("robot left:write {SECRET}\n")).expect("written");
@@ -22,7 +22,7 @@ async fn house(forgeries_max: u32) -> House {
         requests: forgeries_max,
         window: Duration::from_secs(86_400),
     };
-    House::open(settings).await
+    Fixture::open(settings).await
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -30,13 +30,19 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// A request as the book says that it is signed.
-fn put(house: &House, secret: &str, nonce: &str, seconds_ago: u64, body: &str) -> RequestBuilder {
-    let time = (house.cluster().clock().unix().seconds() - seconds_ago).to_string();
+fn put(
+    fixture: &Fixture,
+    secret: &str,
+    nonce: &str,
+    seconds_ago: u64,
+    body: &str,
+) -> RequestBuilder {
+    let time = (fixture.cluster().clock().unix().seconds() - seconds_ago).to_string();
     let digest = hex(digest::digest(&digest::SHA256, body.as_bytes()).as_ref());
     let lines = ["PUT", PATH, "", "robot", &time, nonce, &digest].join("\n");
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
     let signature = hex(hmac::sign(&key, lines.as_bytes()).as_ref());
-    house
+    fixture
         .http(Method::PUT, PATH)
         .header("x-ultrakv-key", "robot")
         .header("x-ultrakv-time", time)
@@ -48,8 +54,8 @@ fn put(house: &House, secret: &str, nonce: &str, seconds_ago: u64, body: &str) -
 
 #[tokio::test]
 async fn a_signed_request_is_heard_once_and_only_as_it_was_signed() {
-    let house = house(60).await;
-    let once = || put(&house, SECRET, "nonce-0000000001", 0, "value");
+    let fixture = fixture(60).await;
+    let once = || put(&fixture, SECRET, "nonce-0000000001", 0, "value");
     let first = send(once()).await;
     assert!(
         first.status().is_success(),
@@ -59,35 +65,39 @@ async fn a_signed_request_is_heard_once_and_only_as_it_was_signed() {
     let code = async |request: RequestBuilder| failure(request).await;
     let refused = |code: &str| (401, code.to_owned());
     assert_eq!(code(once()).await, refused("signature_replayed"));
-    let by = house.cluster().clock().deadline(Duration::from_secs(60));
-    house.cluster().purge("default", by).await.expect("purged");
+    let by = fixture.cluster().clock().deadline(Duration::from_secs(60));
+    fixture
+        .cluster()
+        .purge("default", by)
+        .await
+        .expect("purged");
     assert_eq!(code(once()).await, refused("signature_replayed"));
-    let late = put(&house, SECRET, "nonce-0000000002", 120, "value");
+    let late = put(&fixture, SECRET, "nonce-0000000002", 120, "value");
     assert_eq!(code(late).await, refused("signature_late"));
     let forged = put(
-        &house,
+        &fixture,
         &SECRET.replace('0', "1"),
         "nonce-0000000003",
         0,
         "value",
     );
     assert_eq!(code(forged).await, refused("signature_wrong"));
-    let changed = put(&house, SECRET, "nonce-0000000004", 0, "value").body("other");
+    let changed = put(&fixture, SECRET, "nonce-0000000004", 0, "value").body("other");
     assert_eq!(code(changed).await, refused("body_forged"));
-    let twice = put(&house, SECRET, "nonce-0000000005", 0, "value").bearer_auth("a-token");
+    let twice = put(&fixture, SECRET, "nonce-0000000005", 0, "value").bearer_auth("a-token");
     assert_eq!(code(twice).await, (400, "proof_twice".to_owned()));
 }
 
 #[tokio::test]
 async fn a_key_under_whose_name_somebody_forges_is_held_back_there() {
-    let house = house(2).await;
+    let fixture = fixture(2).await;
     let other = SECRET.replace('0', "1");
     for nonce in ["nonce-0000000001", "nonce-0000000002"] {
-        let refused = failure(put(&house, &other, nonce, 0, "value")).await;
+        let refused = failure(put(&fixture, &other, nonce, 0, "value")).await;
         assert_eq!(refused, (401, "signature_wrong".to_owned()));
     }
     for secret in [&*other, SECRET] {
-        let refused = failure(put(&house, secret, "nonce-0000000003", 0, "value")).await;
+        let refused = failure(put(&fixture, secret, "nonce-0000000003", 0, "value")).await;
         assert_eq!(refused, (429, "proofs_held_back".to_owned()));
     }
 }

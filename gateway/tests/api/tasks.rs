@@ -5,14 +5,14 @@ use std::time::Duration;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 
-use crate::fixture::{House, once_it_keeps_entries as send, remembered, settings_with_services};
+use crate::fixture::{Fixture, once_it_keeps_entries as send, remembered, settings_with_services};
 
 /// Longer than anything here takes; a test that reaches it has failed.
 const WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-async fn house() -> House {
-    House::open(settings_with_services(None)).await
+async fn fixture() -> Fixture {
+    Fixture::open(settings_with_services(None)).await
 }
 
 async fn read(request: impl Fn() -> RequestBuilder) -> (u16, Value) {
@@ -21,19 +21,24 @@ async fn read(request: impl Fn() -> RequestBuilder) -> (u16, Value) {
     (status, answer.json().await.expect("the answer is JSON"))
 }
 
-async fn post(house: &House, service: &str, path: &str, body: &Value) -> (u16, Value) {
-    read(|| house.service(service, Method::POST, path).json(body)).await
+async fn post(fixture: &Fixture, service: &str, path: &str, body: &Value) -> (u16, Value) {
+    read(|| fixture.service(service, Method::POST, path).json(body)).await
 }
 
-async fn get(house: &House, service: &str, path: &str) -> (u16, Value) {
-    read(|| house.service(service, Method::GET, path)).await
+async fn get(fixture: &Fixture, service: &str, path: &str) -> (u16, Value) {
+    read(|| fixture.service(service, Method::GET, path)).await
 }
 
 /// Asks until the answer looks like this.
-async fn until(house: &House, service: &str, path: &str, looks: impl Fn(&Value) -> bool) -> Value {
+async fn until(
+    fixture: &Fixture,
+    service: &str,
+    path: &str,
+    looks: impl Fn(&Value) -> bool,
+) -> Value {
     let wait = async {
         loop {
-            let (status, answer) = get(house, service, path).await;
+            let (status, answer) = get(fixture, service, path).await;
             assert_eq!(status, 200, "{answer}");
             if looks(&answer) {
                 return answer;
@@ -43,7 +48,7 @@ async fn until(house: &House, service: &str, path: &str, looks: impl Fn(&Value) 
     };
     match tokio::time::timeout(WITHIN, wait).await {
         Ok(answer) => answer,
-        Err(_) => panic!("{path}: {:?}", get(house, service, path).await),
+        Err(_) => panic!("{path}: {:?}", get(fixture, service, path).await),
     }
 }
 
@@ -59,9 +64,9 @@ fn text<'a>(answer: &'a Value, field: &str) -> &'a str {
 
 #[tokio::test]
 async fn bul_writes_documents_through_both_of_its_families() {
-    let house = house().await;
+    let fixture = fixture().await;
     let order = json!({"query": "Plan a shop", "business_area": "sales", "max_length": 8});
-    let (status, queued) = post(&house, "bul", "/query", &order).await;
+    let (status, queued) = post(&fixture, "bul", "/query", &order).await;
     assert_eq!(
         (status, text(&queued, "status")),
         (202, "queued"),
@@ -69,7 +74,7 @@ async fn bul_writes_documents_through_both_of_its_families() {
     );
     assert!(queued["estimated_time"].is_number(), "{queued}");
     let id = text(&queued, "task_id").to_owned();
-    let done = until(&house, "bul", &format!("/task/{id}/status"), has_ended).await;
+    let done = until(&fixture, "bul", &format!("/task/{id}/status"), has_ended).await;
     assert_eq!(
         (text(&done, "status"), &done["progress"]),
         ("completed", &json!(1.0)),
@@ -77,7 +82,7 @@ async fn bul_writes_documents_through_both_of_its_families() {
     );
     assert_eq!(done["documents"][0]["type"], "markdown");
     // The other family tells the same task.
-    let (_, task) = get(&house, "bul", &format!("/tasks/{id}/status")).await;
+    let (_, task) = get(&fixture, "bul", &format!("/tasks/{id}/status")).await;
     assert_eq!(task["result"]["document_id"], json!(id), "{task}");
     assert_eq!(task["result"]["title"], "Plan a shop");
     assert!(
@@ -87,12 +92,18 @@ async fn bul_writes_documents_through_both_of_its_families() {
 
     let order =
         json!({"query": "Plan a shop", "document_type": "memo", "format": "html", "max_length": 8});
-    let (status, queued) = post(&house, "bul", "/documents/generate", &order).await;
+    let (status, queued) = post(&fixture, "bul", "/documents/generate", &order).await;
     assert_eq!(status, 202, "{queued}");
     let second = text(&queued, "task_id").to_owned();
-    until(&house, "bul", &format!("/tasks/{second}/status"), has_ended).await;
+    until(
+        &fixture,
+        "bul",
+        &format!("/tasks/{second}/status"),
+        has_ended,
+    )
+    .await;
     let path = format!("/task/{second}/download");
-    let file = send(|| house.service("bul", Method::GET, &path)).await;
+    let file = send(|| fixture.service("bul", Method::GET, &path)).await;
     assert_eq!(file.headers()["content-type"], "text/html; charset=utf-8");
     assert!(
         file.headers()["content-disposition"]
@@ -100,17 +111,17 @@ async fn bul_writes_documents_through_both_of_its_families() {
             .is_ok_and(|it| it.starts_with("attachment"))
     );
 
-    let (_, found) = get(&house, "bul", "/documents?business_area=sales").await;
+    let (_, found) = get(&fixture, "bul", "/documents?business_area=sales").await;
     assert_eq!(
         (&found["total"], &found["documents"][0]["task_id"]),
         (&json!(1), &json!(id)),
         "{found}"
     );
-    let (_, found) = get(&house, "bul", "/search?q=SHOP%20plan").await;
+    let (_, found) = get(&fixture, "bul", "/search?q=SHOP%20plan").await;
     assert_eq!(found["total"], 2, "{found}");
-    let (_, found) = get(&house, "bul", "/search?q=prompt_tokens").await;
+    let (_, found) = get(&fixture, "bul", "/search?q=prompt_tokens").await;
     assert_eq!(found["total"], 0, "names of fields are no words: {found}");
-    let (_, stats) = get(&house, "bul", "/api/stats").await;
+    let (_, stats) = get(&fixture, "bul", "/api/stats").await;
     assert_eq!(
         (
             &stats["completed_tasks"],
@@ -120,23 +131,23 @@ async fn bul_writes_documents_through_both_of_its_families() {
         "{stats}"
     );
     let path = format!("/tasks/{id}");
-    let (_, deleted) = read(|| house.service("bul", Method::DELETE, &path)).await;
+    let (_, deleted) = read(|| fixture.service("bul", Method::DELETE, &path)).await;
     assert_eq!(deleted["message"], "Task deleted", "{deleted}");
     assert_eq!(
-        get(&house, "bul", &format!("/tasks/{id}/status")).await.0,
+        get(&fixture, "bul", &format!("/tasks/{id}/status")).await.0,
         404
     );
 }
 
 #[tokio::test]
 async fn bul_takes_several_queries_at_once_and_each_becomes_a_task() {
-    let house = house().await;
+    let fixture = fixture().await;
     // Nothing of this is to be written.
-    post(&house, "bul", "/processor/stop", &json!({})).await;
+    post(&fixture, "bul", "/processor/stop", &json!({})).await;
     let order = json!({"queries": ["Plan a shop", "Plan a bar"]});
     let accepted = async {
         loop {
-            let (status, batch) = post(&house, "bul", "/api/batch", &order).await;
+            let (status, batch) = post(&fixture, "bul", "/api/batch", &order).await;
             assert_eq!((status, &batch["total"]), (202, &json!(2)), "{batch}");
             // A starved node may refuse one for a moment.
             if batch["refused"] == 0 {
@@ -148,21 +159,21 @@ async fn bul_takes_several_queries_at_once_and_each_becomes_a_task() {
     let batch = accepted.expect("both are taken in the end");
     assert_eq!(batch["errors"], json!([null, null]), "{batch}");
     let id = text(&batch["tasks"][1], "task_id");
-    let (_, task) = get(&house, "bul", &format!("/task/{id}/status")).await;
+    let (_, task) = get(&fixture, "bul", &format!("/task/{id}/status")).await;
     assert_eq!(text(&task, "status"), "queued", "{task}");
-    let (_, listed) = get(&house, "bul", "/tasks?limit=1").await;
+    let (_, listed) = get(&fixture, "bul", "/tasks?limit=1").await;
     assert_eq!(text(&listed["tasks"][0], "status"), "queued", "{listed}");
-    let (status, empty) = post(&house, "bul", "/batch", &json!({"queries": []})).await;
+    let (status, empty) = post(&fixture, "bul", "/batch", &json!({"queries": []})).await;
     assert_eq!((status, text(&empty, "code")), (400, "field_invalid"));
 }
 
 #[tokio::test]
 async fn a_stopped_processor_begins_nothing_and_what_waits_can_be_cancelled() {
-    let house = house().await;
-    let (_, stopped) = post(&house, "bul", "/processor/stop", &json!({})).await;
+    let fixture = fixture().await;
+    let (_, stopped) = post(&fixture, "bul", "/processor/stop", &json!({})).await;
     assert_eq!(stopped["is_running"], false, "{stopped}");
     let (_, queued) = post(
-        &house,
+        &fixture,
         "bul",
         "/query",
         &json!({"query": "Wait", "max_length": 4}),
@@ -171,7 +182,7 @@ async fn a_stopped_processor_begins_nothing_and_what_waits_can_be_cancelled() {
     let id = text(&queued, "task_id").to_owned();
     let path = format!("/tasks/{id}");
     let spanish = || {
-        house
+        fixture
             .service("bul", Method::DELETE, &path)
             .header("accept-language", "es")
     };
@@ -182,9 +193,9 @@ async fn a_stopped_processor_begins_nothing_and_what_waits_can_be_cancelled() {
         text(&cancelled, "message").starts_with("Tarea "),
         "{cancelled}"
     );
-    let (_, started) = post(&house, "bul", "/processor/start", &json!({})).await;
+    let (_, started) = post(&fixture, "bul", "/processor/start", &json!({})).await;
     assert_eq!(started["is_running"], true);
-    let (_, status) = get(&house, "bul", "/processor/status").await;
+    let (_, status) = get(&fixture, "bul", "/processor/status").await;
     assert_eq!(
         (&status["is_running"], &status["open_tasks"]),
         (&json!(true), &json!(0)),
@@ -194,7 +205,7 @@ async fn a_stopped_processor_begins_nothing_and_what_waits_can_be_cancelled() {
 
 #[tokio::test]
 async fn export_ia_makes_every_format_and_says_what_it_does_not() {
-    let house = house().await;
+    let fixture = fixture().await;
     let content = json!({"title": "Año: informe", "sections": [{"heading": "Uno", "content": "Un **tercio** de 3."}]});
     for (format, begins) in [
         ("pdf", b"%PDF".as_slice()),
@@ -207,7 +218,7 @@ async fn export_ia_makes_every_format_and_says_what_it_does_not() {
         ("xml", b"<?xml"),
     ] {
         let order = json!({"content": content, "format": format, "document_type": "report"});
-        let (status, queued) = post(&house, "export_ia", "/api/v1/export", &order).await;
+        let (status, queued) = post(&fixture, "export_ia", "/api/v1/export", &order).await;
         assert_eq!(
             (status, text(&queued, "status")),
             (202, "pending"),
@@ -215,10 +226,11 @@ async fn export_ia_makes_every_format_and_says_what_it_does_not() {
         );
         let id = text(&queued, "task_id").to_owned();
         let path = format!("/api/v1/export/{id}");
-        let done = until(&house, "export_ia", &format!("{path}/status"), has_ended).await;
+        let done = until(&fixture, "export_ia", &format!("{path}/status"), has_ended).await;
         assert_eq!(text(&done, "status"), "completed", "{done}");
         assert!(done["quality_score"].is_number(), "{done}");
-        let file = send(|| house.service("export_ia", Method::GET, text(&done, "file_path"))).await;
+        let file =
+            send(|| fixture.service("export_ia", Method::GET, text(&done, "file_path"))).await;
         assert_eq!(file.status(), StatusCode::OK);
         let bytes = file.bytes().await.expect("a file");
         assert!(bytes.starts_with(begins), "{format}");
@@ -226,22 +238,24 @@ async fn export_ia_makes_every_format_and_says_what_it_does_not() {
     }
     let order = json!({"content": content, "format": "pptx"});
     assert_eq!(
-        post(&house, "export_ia", "/api/v1/export", &order).await.0,
+        post(&fixture, "export_ia", "/api/v1/export", &order)
+            .await
+            .0,
         501
     );
     let empty = json!({"content": {"title": "x", "sections": [{}]}, "format": "txt"});
-    let (status, refused) = post(&house, "export_ia", "/api/v1/export", &empty).await;
+    let (status, refused) = post(&fixture, "export_ia", "/api/v1/export", &empty).await;
     assert_eq!(
         (status, text(&refused, "code")),
         (400, "document_without_content")
     );
     for id in ["../../etc/passwd", "..%2F..%2Fetc%2Fpasswd", "x"] {
         let path = format!("/api/v1/export/{id}/download");
-        let answer = send(|| house.service("export_ia", Method::GET, &path)).await;
+        let answer = send(|| fixture.service("export_ia", Method::GET, &path)).await;
         assert_eq!(answer.status(), StatusCode::NOT_FOUND, "{id}");
     }
     let (status, scores) = post(
-        &house,
+        &fixture,
         "export_ia",
         "/api/v1/validate",
         &json!({"content": content}),
@@ -252,19 +266,19 @@ async fn export_ia_makes_every_format_and_says_what_it_does_not() {
 
 #[tokio::test]
 async fn an_export_says_what_it_took_of_its_template_and_styles() {
-    let house = house().await;
+    let fixture = fixture().await;
     let content = json!({"title": "Hours", "sections": [{"content": "To all."}, {"heading": "Mine", "content": "Closed."}]});
     let order = json!({
         "content": content, "format": "html", "document_type": "memo", "template": "outline",
         "custom_styles": {"primary_color": "#aa1100", "font": "Arial"},
     });
-    let (status, queued) = post(&house, "export_ia", "/export", &order).await;
+    let (status, queued) = post(&fixture, "export_ia", "/export", &order).await;
     assert_eq!((status, text(&queued, "template")), (202, "outline"));
     assert_eq!(queued["ignored_styles"], json!(["font"]));
     let path = format!("/export/{}", text(&queued, "task_id"));
-    until(&house, "export_ia", &format!("{path}/status"), has_ended).await;
+    until(&fixture, "export_ia", &format!("{path}/status"), has_ended).await;
     let path = format!("{path}/download");
-    let file = send(|| house.service("export_ia", Method::GET, &path)).await;
+    let file = send(|| fixture.service("export_ia", Method::GET, &path)).await;
     let page = file.text().await.expect("a page");
     for expected in ["To and from", "Mine", "aa1100"] {
         assert!(page.contains(expected), "{expected}: {page}");
@@ -273,25 +287,25 @@ async fn an_export_says_what_it_took_of_its_template_and_styles() {
 
 #[tokio::test]
 async fn agents_answer_and_say_what_they_need() {
-    let house = house().await;
-    let (_, agents) = get(&house, "business_agents", "/business-agents/agents").await;
+    let fixture = fixture().await;
+    let (_, agents) = get(&fixture, "business_agents", "/business-agents/agents").await;
     assert_eq!(agents["total"], 5);
     let inputs = json!({"inputs": {"product": "Café", "target_audience": "oficinas"}, "parameters": {"max_length": 6}});
     let path = "/business-agents/agents/marketing_001/capabilities/campaign_planning/execute";
-    let (status, done) = post(&house, "business_agents", path, &inputs).await;
+    let (status, done) = post(&fixture, "business_agents", path, &inputs).await;
     assert_eq!(
         (status, text(&done, "status")),
         (200, "completed"),
         "{done}"
     );
-    remembered(|| post(&house, "business_agents", path, &inputs)).await;
-    let (status, refused) = post(&house, "business_agents", path, &json!({"inputs": {}})).await;
+    remembered(|| post(&fixture, "business_agents", path, &inputs)).await;
+    let (status, refused) = post(&fixture, "business_agents", path, &json!({"inputs": {}})).await;
     assert_eq!(
         (status, text(&refused, "code")),
         (400, "agent_inputs_missing")
     );
     let (status, _) = post(
-        &house,
+        &fixture,
         "business_agents",
         "/agents/nobody/execute",
         &json!({"capability_name": "x"}),
@@ -302,7 +316,7 @@ async fn agents_answer_and_say_what_they_need() {
 
 #[tokio::test]
 async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
-    let house = house().await;
+    let fixture = fixture().await;
     let definition = json!({
         "name": "Launch", "variables": {"product": "Cheese"},
         "steps": [
@@ -322,11 +336,11 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
         ]
     });
     let workflows = "/business-agents/workflows";
-    let (status, kept) = post(&house, "business_agents", workflows, &definition).await;
+    let (status, kept) = post(&fixture, "business_agents", workflows, &definition).await;
     assert_eq!(status, 201, "{kept}");
     let path = format!("{workflows}/{}", text(&kept, "workflow_id"));
     let (status, begun) = post(
-        &house,
+        &fixture,
         "business_agents",
         &format!("{path}/execute"),
         &json!({}),
@@ -334,7 +348,7 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
     .await;
     assert_eq!(status, 202, "{begun}");
     let done = until(
-        &house,
+        &fixture,
         "business_agents",
         &format!("{path}/status"),
         has_ended,
@@ -346,7 +360,7 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
         ("failed", &json!("step_failed")),
         "{done}"
     );
-    let status = house.service("business_agents", Method::GET, &format!("{path}/status"));
+    let status = fixture.service("business_agents", Method::GET, &format!("{path}/status"));
     let (_, said) = crate::fixture::json(status.header("accept-language", "es")).await;
     assert!(text(&said["error"], "detail").starts_with("un paso falló"));
     let steps = &done["steps"];
@@ -356,46 +370,46 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
         "{done}"
     );
     let memo = text(&steps["memo"]["output"], "document_id").to_owned();
-    let (_, document) = get(&house, "business_agents", &format!("/documents/{memo}")).await;
+    let (_, document) = get(&fixture, "business_agents", &format!("/documents/{memo}")).await;
     assert_eq!(document["title"], "Cheese memo", "{document}");
-    let (_, documents) = get(&house, "business_agents", "/documents").await;
+    let (_, documents) = get(&fixture, "business_agents", "/documents").await;
     assert_eq!(documents["total"], 3, "{documents}");
-    let (status, exported) = get(&house, "business_agents", &format!("{path}/export")).await;
+    let (status, exported) = get(&fixture, "business_agents", &format!("{path}/export")).await;
     assert_eq!((status, &exported["name"]), (200, &json!("Launch")));
-    let (status, again) = post(&house, "business_agents", "/workflows/import", &exported).await;
+    let (status, again) = post(&fixture, "business_agents", "/workflows/import", &exported).await;
     assert_eq!(status, 201, "{again}");
 }
 
 #[tokio::test]
 async fn pausing_and_deleting_a_workflow_reach_all_of_its_runs() {
-    let (house, service) = (house().await, "business_agents");
+    let (fixture, service) = (fixture().await, "business_agents");
     let definition = json!({"name": "Long", "steps": [
         {"name": "again", "step_type": "loop", "parallel_steps": ["write"], "parameters": {"max_iterations": 1000}},
         {"name": "write", "step_type": "document_generation", "parameters": {"title": "Part {{ loop.index }}", "max_length": 4}},
     ]});
-    let (_, kept) = post(&house, service, "/workflows", &definition).await;
+    let (_, kept) = post(&fixture, service, "/workflows", &definition).await;
     let path = format!("/workflows/{}", text(&kept, "workflow_id"));
     let order =
-        async |what: &str| post(&house, service, &format!("{path}/{what}"), &json!({})).await;
+        async |what: &str| post(&fixture, service, &format!("{path}/{what}"), &json!({})).await;
     let runs = [order("execute").await.1, order("execute").await.1];
     let all_are = async |status: &str| {
         for run in &runs {
             let path = format!("/documents/{}", text(run, "execution_id"));
-            until(&house, service, &path, |run| run["status"] == status).await;
+            until(&fixture, service, &path, |run| run["status"] == status).await;
         }
     };
     assert_eq!(order("pause").await.0, 200);
     all_are("paused").await;
     assert_eq!(order("resume").await.0, 200);
     all_are("running").await;
-    let (status, _) = read(|| house.service(service, Method::DELETE, &path)).await;
+    let (status, _) = read(|| fixture.service(service, Method::DELETE, &path)).await;
     assert_eq!(status, 200);
     all_are("cancelled").await;
 }
 
 #[tokio::test]
 async fn a_workflow_that_cannot_run_is_refused_when_it_is_made() {
-    let house = house().await;
+    let fixture = fixture().await;
     let of = |steps: Value| json!({"name": "w", "steps": steps});
     let rows = [
         (
@@ -412,7 +426,7 @@ async fn a_workflow_that_cannot_run_is_refused_when_it_is_made() {
         ),
     ];
     for (steps, code) in rows {
-        let (status, refused) = post(&house, "business_agents", "/workflows", &of(steps)).await;
+        let (status, refused) = post(&fixture, "business_agents", "/workflows", &of(steps)).await;
         assert_eq!((status, text(&refused, "code")), (400, code), "{refused}");
     }
 }

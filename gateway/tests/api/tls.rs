@@ -8,7 +8,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use reqwest::{Certificate, Client, Identity};
 use ultrakv_config::Settings;
 
-use crate::fixture::{House, settings};
+use crate::fixture::{Fixture, settings};
 
 /// Longer than a change of files takes to be noticed; a test that reaches it has failed.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -68,16 +68,16 @@ fn with_tls(folder: &Path, pair: &(String, String)) -> Settings {
     settings
 }
 
-fn url(house: &House) -> String {
-    format!("https://localhost:{}/health", house.http_address().port())
+fn url(fixture: &Fixture) -> String {
+    format!("https://localhost:{}/health", fixture.http_address().port())
 }
 
 #[tokio::test]
 async fn certificates_are_read_again_and_open_connections_go_on() {
     let folder = tempfile::tempdir().expect("a folder");
     let (first, second) = (Authority::new(), Authority::new());
-    let house = House::open(with_tls(folder.path(), &first.issue("localhost"))).await;
-    let url = url(&house);
+    let fixture = Fixture::open(with_tls(folder.path(), &first.issue("localhost"))).await;
+    let url = url(&fixture);
     let pem = first.issuer.pem();
     let trusted = Certificate::from_pem(pem.as_bytes()).expect("a certificate");
     let staying = Client::builder().no_proxy().tls_certs_only([trusted]);
@@ -122,8 +122,8 @@ async fn a_door_may_ask_its_clients_for_certificates() {
     let authorities = folder.path().join("clients.pem");
     fs::write(&authorities, clients.issuer.pem()).expect("written");
     settings.http.tls_client_ca = Some(authorities);
-    let house = House::open(settings).await;
-    let url = url(&house);
+    let fixture = Fixture::open(settings).await;
+    let url = url(&fixture);
     let ask = async |identity: Option<&(String, String)>| {
         let answer = doors.client(identity).get(&url).send().await;
         answer.is_ok_and(|answer| answer.status() == 200)
@@ -140,8 +140,8 @@ async fn a_door_may_ask_its_clients_for_certificates() {
 async fn plain_http_is_told_what_the_door_speaks() {
     let folder = tempfile::tempdir().expect("a folder");
     let authority = Authority::new();
-    let house = House::open(with_tls(folder.path(), &authority.issue("localhost"))).await;
-    let answer = crate::fixture::failure(house.http(reqwest::Method::GET, "/health")).await;
+    let fixture = Fixture::open(with_tls(folder.path(), &authority.issue("localhost"))).await;
+    let answer = crate::fixture::failure(fixture.http(reqwest::Method::GET, "/health")).await;
     assert_eq!(answer, (400, "tls_expected".to_owned()));
 }
 
@@ -153,7 +153,7 @@ async fn files_that_do_not_fit_together_keep_the_door_shut() {
     let (_, key) = authority.issue("localhost");
     let code = async |pair: (String, String)| {
         let settings = with_tls(folder.path(), &pair);
-        match House::try_open(settings, Vec::new()).await {
+        match Fixture::try_open(settings, Vec::new()).await {
             Ok(_) => panic!("the door opened"),
             Err(error) => error.code(),
         }

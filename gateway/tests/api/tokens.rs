@@ -7,41 +7,41 @@ use serde_json::{Value, json as body};
 use ultrakv_config::{Rate, Settings};
 
 use crate::fixture::{
-    House, failure, json, once_it_keeps_entries, send, settings, settings_with_services,
+    Fixture, failure, json, once_it_keeps_entries, send, settings, settings_with_services,
 };
 
 pub(crate) const ADMIN: &str = "admin-token-0123456789";
 
 /// A node whose token file lets only its operator in.
-pub(crate) async fn locked() -> House {
+pub(crate) async fn locked() -> Fixture {
     locked_with(settings()).await
 }
 
-async fn locked_with(mut settings: Settings) -> House {
+async fn locked_with(mut settings: Settings) -> Fixture {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("tokens");
     std::fs::write(&file, format!("admin {ADMIN}\n")).expect("written");
     settings.auth.token_file = Some(file);
-    House::open(settings).await
+    Fixture::open(settings).await
 }
 
-pub(crate) fn create(house: &House, sent: &Value) -> RequestBuilder {
-    let request = house.admin(Method::POST, "/v1/tokens");
+pub(crate) fn create(fixture: &Fixture, sent: &Value) -> RequestBuilder {
+    let request = fixture.admin(Method::POST, "/v1/tokens");
     request.bearer_auth(ADMIN).json(sent)
 }
 
 #[tokio::test]
 async fn a_token_is_told_once_and_good_until_it_is_revoked() {
-    let house = locked().await;
+    let fixture = locked().await;
     let sent = body!({"name": "ci", "scopes": ["left:write", "right:read"]});
-    let (status, made) = json(create(&house, &sent)).await;
+    let (status, made) = json(create(&fixture, &sent)).await;
     assert_eq!(status, 201, "{made}");
     assert_eq!(made["enforced"], true);
     let token = made["token"].as_str().expect("the token");
     assert!(token.starts_with("ukv_") && token.len() > 40, "{token}");
 
     let entry = |method: Method, service: &str| {
-        let request = house.http(method, "/v1/kv/entries/a").bearer_auth(token);
+        let request = fixture.http(method, "/v1/kv/entries/a").bearer_auth(token);
         request.header("x-ultrakv-service", service).body("value")
     };
     assert!(send(entry(Method::PUT, "left")).await.status().is_success());
@@ -51,42 +51,42 @@ async fn a_token_is_told_once_and_good_until_it_is_revoked() {
     let another = failure(entry(Method::GET, "default")).await;
     assert_eq!(another, (403, "service_mismatch".to_owned()));
 
-    let again = failure(create(&house, &sent)).await;
+    let again = failure(create(&fixture, &sent)).await;
     assert_eq!(again, (409, "token_exists".to_owned()));
-    let list = || house.admin(Method::GET, "/v1/tokens").bearer_auth(ADMIN);
+    let list = || fixture.admin(Method::GET, "/v1/tokens").bearer_auth(ADMIN);
     let listed = send(list()).await.text().await.expect("a list");
     assert!(
         listed.contains("\"ci\"") && !listed.contains(token),
         "{listed}"
     );
 
-    let revoke = house.admin(Method::DELETE, "/v1/tokens/ci");
+    let revoke = fixture.admin(Method::DELETE, "/v1/tokens/ci");
     let (status, revoked) = json(revoke.bearer_auth(ADMIN)).await;
     assert_eq!((status, &revoked["id"]), (200, &made["id"]));
     let refused = failure(entry(Method::GET, "left")).await;
     assert_eq!(refused, (401, "token_unknown".to_owned()));
     assert_eq!(json(list()).await.1, body!({"tokens": []}));
-    let twice = house.admin(Method::DELETE, "/v1/tokens/ci");
+    let twice = fixture.admin(Method::DELETE, "/v1/tokens/ci");
     let twice = failure(twice.bearer_auth(ADMIN)).await;
     assert_eq!(twice, (404, "no_such_token".to_owned()));
 }
 
 #[tokio::test]
 async fn a_token_for_looking_at_figures_changes_nothing() {
-    let house = locked().await;
+    let fixture = locked().await;
     let sent = body!({"name": "prometheus", "scopes": ["admin:read"]});
-    let (_, made) = json(create(&house, &sent)).await;
+    let (_, made) = json(create(&fixture, &sent)).await;
     let token = made["token"].as_str().expect("the token");
-    let metrics = house.admin(Method::GET, "/metrics").bearer_auth(token);
+    let metrics = fixture.admin(Method::GET, "/metrics").bearer_auth(token);
     assert_eq!(send(metrics).await.status(), 200);
-    let another = house.admin(Method::POST, "/v1/tokens").bearer_auth(token);
+    let another = fixture.admin(Method::POST, "/v1/tokens").bearer_auth(token);
     let refused = failure(another.json(&sent)).await;
     assert_eq!(refused, (403, "read_only".to_owned()));
 }
 
 #[tokio::test]
 async fn a_wish_that_makes_no_sense_is_refused_with_its_field() {
-    let house = locked().await;
+    let fixture = locked().await;
     for (sent, code, param) in [
         (
             body!({"name": "", "scopes": ["left:read"]}),
@@ -115,7 +115,7 @@ async fn a_wish_that_makes_no_sense_is_refused_with_its_field() {
             "expires_in_seconds",
         ),
     ] {
-        let (status, problem) = json(create(&house, &sent)).await;
+        let (status, problem) = json(create(&fixture, &sent)).await;
         assert_eq!(status, 400, "{sent}");
         assert_eq!(
             (&problem["code"], &problem["param"]),
@@ -133,13 +133,13 @@ async fn who_guesses_tokens_is_held_back_and_who_was_in_stays_in() {
         requests: 3,
         window: Duration::from_secs(86_400),
     };
-    let house = locked_with(settings).await;
+    let fixture = locked_with(settings).await;
     let sent = body!({"name": "ci", "scopes": ["default:read"]});
-    let (_, made) = json(create(&house, &sent)).await;
+    let (_, made) = json(create(&fixture, &sent)).await;
     let unused = made["token"].as_str().expect("the token");
 
-    let models = |token: &str| house.http(Method::GET, "/v1/models").bearer_auth(token);
-    let list = |token: &str| house.admin(Method::GET, "/v1/tokens").bearer_auth(token);
+    let models = |token: &str| fixture.http(Method::GET, "/v1/models").bearer_auth(token);
+    let list = |token: &str| fixture.admin(Method::GET, "/v1/tokens").bearer_auth(token);
     for guess in 0..3 {
         let answer = send(models(&format!("a-wrong-token-{guess}"))).await;
         assert_eq!(answer.status(), 401, "{guess}");
@@ -154,23 +154,26 @@ async fn who_guesses_tokens_is_held_back_and_who_was_in_stays_in() {
     assert_eq!(failure(list(unused)).await, held_back, "as good as a guess");
 
     assert_eq!(send(list(ADMIN)).await.status(), 200);
-    assert_eq!(send(house.http(Method::GET, "/health")).await.status(), 200);
+    assert_eq!(
+        send(fixture.http(Method::GET, "/health")).await.status(),
+        200
+    );
 }
 
 #[tokio::test]
 async fn a_token_may_say_how_often_it_is_used_wherever_that_is() {
-    let house = locked().await;
+    let fixture = locked().await;
     let scopes = ["left:read", "right:read", "admin:read", "rate:3/day"];
     let sent = body!({"name": "seldom", "scopes": scopes});
-    let (status, made) = json(create(&house, &sent)).await;
+    let (status, made) = json(create(&fixture, &sent)).await;
     assert_eq!(status, 201, "{made}");
     assert!(made["scopes"].to_string().contains("rate:3/1day"), "{made}");
     let token = made["token"].as_str().expect("the token");
     let models = |service: &str| {
-        let request = house.http(Method::GET, "/v1/models").bearer_auth(token);
+        let request = fixture.http(Method::GET, "/v1/models").bearer_auth(token);
         send(request.header("x-ultrakv-service", service))
     };
-    let version = || send(house.admin(Method::GET, "/version").bearer_auth(token));
+    let version = || send(fixture.admin(Method::GET, "/version").bearer_auth(token));
     for (answer, left) in [
         (models("left").await, "2"),
         (models("right").await, "1"),
@@ -182,25 +185,25 @@ async fn a_token_may_say_how_often_it_is_used_wherever_that_is() {
     }
     assert_eq!(models("left").await.status(), 429);
     assert_eq!(version().await.status(), 429);
-    let list = house.admin(Method::GET, "/v1/tokens").bearer_auth(ADMIN);
+    let list = fixture.admin(Method::GET, "/v1/tokens").bearer_auth(ADMIN);
     assert_eq!(send(list).await.status(), 200, "another token");
     let wrong = body!({"name": "a", "scopes": ["left:read", "rate:0/day"]});
-    let refused = failure(create(&house, &wrong)).await;
+    let refused = failure(create(&fixture, &wrong)).await;
     assert_eq!(refused, (400, "scope_invalid".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_may_say_how_many_tokens_and_bytes_it_is_good_for() {
-    let house = locked().await;
+    let fixture = locked().await;
     let token = async |name: &str, quota: &str| {
         let sent = body!({"name": name, "scopes": ["left:write", quota]});
-        let (status, made) = json(create(&house, &sent)).await;
+        let (status, made) = json(create(&fixture, &sent)).await;
         assert_eq!(status, 201, "{made}");
         made["token"].as_str().expect("the token").to_owned()
     };
     let frugal = token("frugal", "rate:9tokens/day").await;
     let ask = |text: &str| {
-        let request = house.http(Method::POST, "/api/v1/kv-cache/process");
+        let request = fixture.http(Method::POST, "/api/v1/kv-cache/process");
         let text = body!({"text": text, "max_length": 4, "temperature": 0});
         request.bearer_auth(&frugal).json(&text)
     };
@@ -224,7 +227,7 @@ async fn a_token_may_say_how_many_tokens_and_bytes_it_is_good_for() {
 
     let narrow = token("narrow", "rate:2KiB/day").await;
     let put = |name: usize| {
-        let request = house.http(Method::PUT, &format!("/v1/kv/entries/{name}"));
+        let request = fixture.http(Method::PUT, &format!("/v1/kv/entries/{name}"));
         request.bearer_auth(&narrow).body("x".repeat(1_500))
     };
     assert!(send(put(0)).await.status().is_success());
@@ -238,16 +241,16 @@ async fn a_token_may_say_how_many_tokens_and_bytes_it_is_good_for() {
         }
     }
     assert_eq!(last, (429, "\"quota_used_up\"".to_owned()));
-    let list = house.admin(Method::GET, "/v1/tokens").bearer_auth(ADMIN);
+    let list = fixture.admin(Method::GET, "/v1/tokens").bearer_auth(ADMIN);
     let listed = send(list).await.text().await.expect("a list");
     assert!(listed.contains("rate:9tokens/1day") && listed.contains("rate:2KiB/1day"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn documents_that_cannot_be_paid_for_are_in_nobodys_way() {
-    let house = locked_with(settings_with_services(None)).await;
+    let fixture = locked_with(settings_with_services(None)).await;
     let token = async |name: &str, scopes: &[&str]| {
-        let (_, made) = json(create(&house, &body!({"name": name, "scopes": scopes}))).await;
+        let (_, made) = json(create(&fixture, &body!({"name": name, "scopes": scopes}))).await;
         made["token"].as_str().expect("the token").to_owned()
     };
     let poor = token("poor", &["bul:write", "rate:1tokens/day"]).await;
@@ -255,7 +258,7 @@ async fn documents_that_cannot_be_paid_for_are_in_nobodys_way() {
     let order = async |token: &str, query: &str| {
         let wanted = body!({"query": query, "max_length": 4});
         let asked = once_it_keeps_entries(|| {
-            let request = house.service("bul", Method::POST, "/query");
+            let request = fixture.service("bul", Method::POST, "/query");
             request.bearer_auth(token).json(&wanted)
         });
         let queued: Value = asked.await.json().await.expect("JSON");
@@ -267,7 +270,7 @@ async fn documents_that_cannot_be_paid_for_are_in_nobodys_way() {
         let end = async {
             loop {
                 let asked = || {
-                    let request = house.service("bul", Method::GET, &path);
+                    let request = fixture.service("bul", Method::GET, &path);
                     request.bearer_auth(&rich)
                 };
                 let answer = once_it_keeps_entries(asked).await;
@@ -295,15 +298,15 @@ async fn documents_that_cannot_be_paid_for_are_in_nobodys_way() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_may_pass_requests_on_gains_no_right_to_what_answers_them() {
-    let house = locked_with(settings_with_services(None)).await;
+    let fixture = locked_with(settings_with_services(None)).await;
     let token = async |name: &str, scopes: &[&str]| {
-        let (_, made) = json(create(&house, &body!({"name": name, "scopes": scopes}))).await;
+        let (_, made) = json(create(&fixture, &body!({"name": name, "scopes": scopes}))).await;
         made["token"].as_str().expect("the token").to_owned()
     };
     let narrow = token("narrow", &["integration_system:write"]).await;
     let reader = token("reader", &["integration_system:write", "bul:read"]).await;
     let ask = |token: &str, method: Method, path: &str| {
-        let request = house.service("integration_system", method, path);
+        let request = fixture.service("integration_system", method, path);
         request.bearer_auth(token)
     };
     let pass = async |token: &str, method: &str, endpoint: &str| {

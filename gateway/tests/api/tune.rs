@@ -3,10 +3,10 @@
 use reqwest::Method;
 use serde_json::{Value, json as value};
 
-use crate::fixture::{House, failure, json, send, settings};
+use crate::fixture::{Fixture, failure, json, send, settings};
 
-async fn put(house: &House, path: &str, body: &Value) -> Value {
-    let (status, told) = json(house.admin(Method::PUT, path).json(body)).await;
+async fn put(fixture: &Fixture, path: &str, body: &Value) -> Value {
+    let (status, told) = json(fixture.admin(Method::PUT, path).json(body)).await;
     assert_eq!(status, 200, "{path} {body}: {told}");
     told
 }
@@ -28,19 +28,19 @@ fn noise(bytes: usize) -> Vec<u8> {
 }
 
 /// Stores a block that takes several pages.
-async fn store(house: &House, name: &str) {
+async fn store(fixture: &Fixture, name: &str) {
     let path = format!("/v1/kv/blocks/{name}?tokens=4");
-    let request = house.http(Method::PUT, &path).body(noise(300_000));
+    let request = fixture.http(Method::PUT, &path).body(noise(300_000));
     assert_eq!(send(request).await.status(), 201, "{name}");
 }
 
 #[tokio::test]
 async fn a_budget_shrinks_and_grows_while_the_node_runs() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     for number in 0..100 {
-        store(&house, &format!("block-{number}")).await;
+        store(&fixture, &format!("block-{number}")).await;
     }
-    let (_, before) = json(house.admin(Method::GET, "/v1/budget")).await;
+    let (_, before) = json(fixture.admin(Method::GET, "/v1/budget")).await;
     assert_eq!(before["bytes"], 64 << 20);
     let used = |told: &Value| -> u64 {
         let shards = told["shards"].as_array().expect("shards").iter();
@@ -50,7 +50,7 @@ async fn a_budget_shrinks_and_grows_while_the_node_runs() {
     };
     assert!(used(&before) > 16 << 20, "{before}");
 
-    let told = put(&house, "/v1/budget", &value!({"bytes": 16 << 20})).await;
+    let told = put(&fixture, "/v1/budget", &value!({"bytes": 16 << 20})).await;
     assert_eq!(
         (&told["is_settled"], &told["entry_bytes"]),
         (&value!(true), &value!(2 << 20))
@@ -58,7 +58,7 @@ async fn a_budget_shrinks_and_grows_while_the_node_runs() {
     assert!(used(&told) <= 16 << 20, "{told}");
     assert!(used(&told) > 13 << 20, "more went than had to: {told}");
     let told = put(
-        &house,
+        &fixture,
         "/v1/budget",
         &value!({"bytes": 128 << 20, "tokens": 1000}),
     )
@@ -68,7 +68,7 @@ async fn a_budget_shrinks_and_grows_while_the_node_runs() {
         (&value!(128 << 20), &value!(1000))
     );
 
-    let refused = house
+    let refused = fixture
         .admin(Method::PUT, "/v1/budget")
         .json(&value!({"bytes": 129 << 20}));
     assert_eq!(failure(refused).await, (400, "budget_too_large".to_owned()));
@@ -76,20 +76,20 @@ async fn a_budget_shrinks_and_grows_while_the_node_runs() {
 
 #[tokio::test]
 async fn the_order_of_eviction_changes_and_every_block_stays() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     for name in ["a", "b", "c"] {
-        store(&house, name).await;
+        store(&fixture, name).await;
     }
-    let told = put(&house, "/v1/policy", &value!({"policy": "lru"})).await;
+    let told = put(&fixture, "/v1/policy", &value!({"policy": "lru"})).await;
     assert_eq!(told, value!({"policy": "lru", "blocks": 3}));
-    let (_, told) = json(house.admin(Method::GET, "/v1/policy")).await;
+    let (_, told) = json(fixture.admin(Method::GET, "/v1/policy")).await;
     assert_eq!(told["policy"], "lru");
     let next = told["shards"].as_array().expect("shards").iter();
     let next: usize = next
         .map(|shard| shard["next"].as_array().map_or(0, Vec::len))
         .sum();
     assert_eq!(next, 3);
-    let refused = house
+    let refused = fixture
         .admin(Method::PUT, "/v1/policy")
         .json(&value!({"policy": "lruu"}));
     assert_eq!(failure(refused).await, (400, "unknown_policy".to_owned()));
@@ -99,38 +99,38 @@ async fn the_order_of_eviction_changes_and_every_block_stays() {
 async fn a_services_strategy_is_ordered_and_given_back() {
     let mut settings = settings();
     settings.cache.page_bytes = 64 << 10;
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let path = "/v1/services/left/strategy";
-    let (_, told) = json(house.admin(Method::GET, path)).await;
+    let (_, told) = json(fixture.admin(Method::GET, path)).await;
     assert_eq!(
         (&told["strategy"], &told["is_ordered"]),
         (&value!("adaptive"), &value!(false))
     );
 
-    let told = put(&house, path, &value!({"strategy": "quantized"})).await;
+    let told = put(&fixture, path, &value!({"strategy": "quantized"})).await;
     assert_eq!(
         (&told["stored"], &told["error_max"]),
         (&value!("lossy"), &value!(0.02))
     );
-    let (_, told) = json(house.admin(Method::GET, path)).await;
+    let (_, told) = json(fixture.admin(Method::GET, path)).await;
     assert_eq!(
         (&told["strategy"], &told["is_ordered"]),
         (&value!("quantized"), &value!(true))
     );
-    let (_, other) = json(house.admin(Method::GET, "/v1/services/right/strategy")).await;
+    let (_, other) = json(fixture.admin(Method::GET, "/v1/services/right/strategy")).await;
     assert_eq!(
         other["strategy"], "adaptive",
         "of the same share group, and not asked"
     );
 
-    let told = put(&house, path, &value!({"strategy": null})).await;
+    let told = put(&fixture, path, &value!({"strategy": null})).await;
     assert_eq!(
         (&told["strategy"], &told["is_ordered"]),
         (&value!("adaptive"), &value!(false))
     );
 
     let check = async |path: &str, body: Value, expected: (u16, &str)| {
-        let (status, code) = failure(house.admin(Method::PUT, path).json(&body)).await;
+        let (status, code) = failure(fixture.admin(Method::PUT, path).json(&body)).await;
         assert_eq!((status, code.as_str()), expected, "{body}");
     };
     // A node has one size of pages.
@@ -157,12 +157,12 @@ async fn a_services_strategy_is_ordered_and_given_back() {
 
 #[tokio::test]
 async fn options_are_ordered_with_a_strategy_and_a_refused_order_changes_nothing() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let path = "/v1/services/left/strategy";
     let order = value!({"strategy": "lru", "use_quantization": true, "quantization_bits": 4, "error_max": 0.3, "prefetch_size": 40});
     let expected = value!({"service": "left", "strategy": "lru", "is_ordered": true, "stored": "lossy", "coarsest": "int4",
         "error_max": 0.3, "prefetch_blocks": 40});
-    assert_eq!(put(&house, path, &order).await, expected);
+    assert_eq!(put(&fixture, path, &order).await, expected);
 
     let (invalid, refused) = ((400, "strategy_option_invalid"), (409, "strategy_refused"));
     for (body, expected) in [
@@ -181,12 +181,12 @@ async fn options_are_ordered_with_a_strategy_and_a_refused_order_changes_nothing
             refused,
         ),
     ] {
-        let (status, code) = failure(house.admin(Method::PUT, path).json(&body)).await;
+        let (status, code) = failure(fixture.admin(Method::PUT, path).json(&body)).await;
         assert_eq!((status, code.as_str()), expected, "{body}");
     }
-    assert_eq!(json(house.admin(Method::GET, path)).await.1, expected);
+    assert_eq!(json(fixture.admin(Method::GET, path)).await.1, expected);
 
-    let told = put(&house, path, &value!({"strategy": "lru"})).await;
+    let told = put(&fixture, path, &value!({"strategy": "lru"})).await;
     assert_eq!(
         (&told["stored"], &told["prefetch_blocks"]),
         (&value!("raw"), &value!(16))
@@ -195,16 +195,16 @@ async fn options_are_ordered_with_a_strategy_and_a_refused_order_changes_nothing
 
 #[tokio::test]
 async fn a_conversation_goes_on_when_its_service_accepts_another_error() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let prompt_tokens = async || {
         let body = value!({"text": "go on", "max_length": 2, "session_id": "s", "continues": true});
-        let request = house.http(Method::POST, "/api/v1/kv-cache/process");
+        let request = fixture.http(Method::POST, "/api/v1/kv-cache/process");
         let (_, told) = json(request.json(&body)).await;
         told["metadata"]["prompt_tokens"].as_u64().expect("tokens")
     };
     let first = prompt_tokens().await;
     let order = value!({"strategy": "quantized", "error_max": 0.1});
-    put(&house, "/v1/services/default/strategy", &order).await;
+    put(&fixture, "/v1/services/default/strategy", &order).await;
     assert!(prompt_tokens().await > first);
 }
 
@@ -213,11 +213,11 @@ async fn a_service_is_evicted_in_the_order_of_its_own_strategy() {
     let mut settings = settings();
     let service = settings.services.get_mut("default").expect("a service");
     service.strategy = Some(ultrakv_config::Strategy::Lfu);
-    let house = House::open(settings).await;
-    store(&house, "a").await;
+    let fixture = Fixture::open(settings).await;
+    store(&fixture, "a").await;
     // Each policy gives reasons of its own.
     let gives = async |reason: &str| {
-        let explain = house.admin(Method::GET, "/v1/policy/explain?key=a&kind=block");
+        let explain = fixture.admin(Method::GET, "/v1/policy/explain?key=a&kind=block");
         json(explain).await.1.to_string().contains(reason)
     };
     for (strategy, reason) in [
@@ -226,7 +226,7 @@ async fn a_service_is_evicted_in_the_order_of_its_own_strategy() {
         (Some("adaptive"), "children ever"),
     ] {
         put(
-            &house,
+            &fixture,
             "/v1/services/default/strategy",
             &value!({"strategy": strategy}),
         )
@@ -242,7 +242,7 @@ async fn how_blocks_fill_their_pages_and_what_sequences_share_is_told() {
     let mut settings = settings();
     settings.cache.devices = ultrakv_config::Devices::Count(1);
     settings.cache.page_bytes = 64 << 10;
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     for (name, parent) in [("a", ""), ("b", "a"), ("c", "b"), ("d", "b")] {
         let parent = if parent.is_empty() {
             String::new()
@@ -251,10 +251,10 @@ async fn how_blocks_fill_their_pages_and_what_sequences_share_is_told() {
         };
         let path = format!("/v1/kv/blocks/{name}?tokens=4{parent}");
         let body = noise(3 * 32_768);
-        let stored = send(house.http(Method::PUT, &path).body(body)).await;
+        let stored = send(fixture.http(Method::PUT, &path).body(body)).await;
         assert_eq!(stored.status(), 201);
     }
-    let (status, told) = json(house.admin(Method::GET, "/v1/pages")).await;
+    let (status, told) = json(fixture.admin(Method::GET, "/v1/pages")).await;
     assert_eq!((status, &told["page_bytes"]), (200, &value!(65_536)));
     let shard = &told["shards"][0];
     assert_eq!(

@@ -10,7 +10,7 @@ use ultrakv_config::{Devices, ServiceSettings};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::blocks::{FRAMES, frame, get, put};
-use crate::fixture::{House, failure, json, send, settings};
+use crate::fixture::{Fixture, failure, json, send, settings};
 
 const MIB: usize = 1 << 20;
 
@@ -22,15 +22,20 @@ pub(crate) fn payload(seed: u8, length: usize) -> Vec<u8> {
     bytes
 }
 
-async fn read(house: &House, name: &str) -> Vec<u8> {
-    let answer = send(get(house, name)).await;
+async fn read(fixture: &Fixture, name: &str) -> Vec<u8> {
+    let answer = send(get(fixture, name)).await;
     assert_eq!(answer.status(), 200, "{name}");
     answer.bytes().await.expect("a body").into()
 }
 
 /// Sends the head of a PUT and the first of its bytes.
-async fn begin_put(house: &House, name: &str, length: usize, first: &[u8]) -> BufReader<TcpStream> {
-    let mut stream = TcpStream::connect(house.http_address())
+async fn begin_put(
+    fixture: &Fixture,
+    name: &str,
+    length: usize,
+    first: &[u8],
+) -> BufReader<TcpStream> {
+    let mut stream = TcpStream::connect(fixture.http_address())
         .await
         .expect("a connection");
     let head = format!(
@@ -55,9 +60,9 @@ async fn line_with(stream: &mut BufReader<TcpStream>, part: &str) -> String {
 }
 
 /// The sums over all shards of the bytes in use and of the budgets, and the largest budget.
-async fn shards(house: &House) -> (u64, u64, u64) {
-    let deadline = house.cluster().clock().deadline(Duration::from_secs(30));
-    let reports = house.cluster().stats(deadline).await.expect("reports");
+async fn shards(fixture: &Fixture) -> (u64, u64, u64) {
+    let deadline = fixture.cluster().clock().deadline(Duration::from_secs(30));
+    let reports = fixture.cluster().stats(deadline).await.expect("reports");
     reports.iter().fold((0, 0, 0), |(used, sum, most), report| {
         let budget = report.budget.bytes_max;
         (
@@ -68,8 +73,8 @@ async fn shards(house: &House) -> (u64, u64, u64) {
     })
 }
 
-async fn until(house: &House, holds: impl Fn((u64, u64, u64)) -> bool) {
-    let wait = async { while !holds(shards(house).await) {} };
+async fn until(fixture: &Fixture, holds: impl Fn((u64, u64, u64)) -> bool) {
+    let wait = async { while !holds(shards(fixture).await) {} };
     tokio::time::timeout(Duration::from_secs(30), wait)
         .await
         .expect("it comes to that");
@@ -84,22 +89,25 @@ async fn a_quarter_of_the_budget_is_stored_whatever_the_number_of_shards() {
         settings.cache.devices = Devices::Count(count);
         // So that no block is declined.
         settings.cache.policy = Some("lru".to_owned());
-        let house = House::open(settings).await;
+        let fixture = Fixture::open(settings).await;
         for seed in 0..6 {
             let (name, block) = (seed.to_string(), payload(seed, 4 * MIB));
             assert_eq!(
-                json(put(&house, &name, &block)).await.0,
+                json(put(&fixture, &name, &block)).await.0,
                 201,
                 "{count} shards"
             );
-            assert!(read(&house, &name).await == block, "{count} shards");
-            let (used, budget, _) = shards(&house).await;
+            assert!(read(&fixture, &name).await == block, "{count} shards");
+            let (used, budget, _) = shards(&fixture).await;
             assert!(used <= 16 << 20 && budget == 16 << 20, "{used} of {budget}");
         }
         for seed in 0..6 {
-            send(house.http(Method::DELETE, &format!("/v1/kv/blocks/{seed}"))).await;
+            send(fixture.http(Method::DELETE, &format!("/v1/kv/blocks/{seed}"))).await;
         }
-        until(&house, |(_, _, most)| most == (16 << 20) / u64::from(count)).await;
+        until(&fixture, |(_, _, most)| {
+            most == (16 << 20) / u64::from(count)
+        })
+        .await;
     }
 }
 
@@ -107,8 +115,8 @@ async fn a_quarter_of_the_budget_is_stored_whatever_the_number_of_shards() {
 async fn a_block_above_the_limit_is_refused_by_name_before_its_body_is_sent() {
     let mut settings = settings();
     settings.cache.bytes_max = 256 << 20;
-    let house = House::open(settings).await;
-    let mut stream = begin_put(&house, "big", 64 * MIB + 1, b"").await;
+    let fixture = Fixture::open(settings).await;
+    let mut stream = begin_put(&fixture, "big", 64 * MIB + 1, b"").await;
     assert!(line_with(&mut stream, "HTTP/1.1").await.contains(" 413 "));
     stream.get_mut().shutdown().await.expect("shut down");
     let problem = line_with(&mut stream, "body_too_large").await;
@@ -117,24 +125,24 @@ async fn a_block_above_the_limit_is_refused_by_name_before_its_body_is_sent() {
 
 #[tokio::test]
 async fn a_sender_that_stalls_gives_its_pages_back_and_is_stored_when_it_goes_on() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let block = payload(1, 16 * MIB);
     let (first, rest) = block.split_at(100_001);
-    let mut stream = begin_put(&house, "slow", block.len(), first).await;
-    until(&house, |(used, ..)| used >= 16 << 20).await;
-    until(&house, |(used, ..)| used < 16 << 20).await;
+    let mut stream = begin_put(&fixture, "slow", block.len(), first).await;
+    until(&fixture, |(used, ..)| used >= 16 << 20).await;
+    until(&fixture, |(used, ..)| used < 16 << 20).await;
     stream.write_all(rest).await.expect("sent");
     assert!(line_with(&mut stream, "HTTP/1.1").await.contains(" 201 "));
-    assert!(read(&house, "slow").await == block);
+    assert!(read(&fixture, "slow").await == block);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn more_writers_than_fit_at_once_all_succeed() {
     let mut settings = settings();
     settings.cache.policy = Some("lru".to_owned());
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let block = payload(2, 12 * MIB);
-    let puts = (0..8).map(|number| json(put(&house, &number.to_string(), &block)));
+    let puts = (0..8).map(|number| json(put(&fixture, &number.to_string(), &block)));
     for (status, answer) in join_all(puts).await {
         assert_eq!(status, 201, "{answer}");
     }
@@ -142,9 +150,9 @@ async fn more_writers_than_fit_at_once_all_succeed() {
 
 #[tokio::test]
 async fn a_streamed_batch_goes_on_after_a_refused_block_and_stops_at_a_malformed_frame() {
-    let house = House::open(settings()).await;
+    let fixture = Fixture::open(settings()).await;
     let batch = |body: Vec<u8>| {
-        let request = house.http(Method::POST, "/v1/kv/put");
+        let request = fixture.http(Method::POST, "/v1/kv/put");
         request.header("content-type", FRAMES).body(body)
     };
     let block = payload(3, 3 * MIB + 17);
@@ -160,8 +168,8 @@ async fn a_streamed_batch_goes_on_after_a_refused_block_and_stops_at_a_malformed
         codes,
         [Some("checksum_mismatch"), Some("name_invalid"), None]
     );
-    assert!(read(&house, "right").await == block);
-    assert_eq!(send(get(&house, "wrong")).await.status(), 404);
+    assert!(read(&fixture, "right").await == block);
+    assert_eq!(send(get(&fixture, "wrong")).await.status(), 404);
 
     for (name, length, status) in [("short", MIB, 404), ("long", 5 * MIB, 200)] {
         let body = [
@@ -172,15 +180,15 @@ async fn a_streamed_batch_goes_on_after_a_refused_block_and_stops_at_a_malformed
             failure(batch(body.concat())).await,
             (400, "frames_invalid".to_owned())
         );
-        assert_eq!(send(get(&house, name)).await.status(), status, "{name}");
+        assert_eq!(send(get(&fixture, name)).await.status(), status, "{name}");
     }
 }
 
 /// How many of these blocks are cached, and how many of them lead without a gap.
-async fn held(house: &House, names: &[String]) -> (usize, usize) {
+async fn held(fixture: &Fixture, names: &[String]) -> (usize, usize) {
     let mut present = Vec::new();
     for names in names.chunks(1_024) {
-        let exists = house.http(Method::POST, "/v1/kv/exists");
+        let exists = fixture.http(Method::POST, "/v1/kv/exists");
         let (_, answer) = json(exists.json(&serde_json::json!({"keys": names}))).await;
         let answer = answer["present"].as_array().expect("a list").iter();
         present.extend(answer.map(|is_present| is_present == true));
@@ -198,14 +206,14 @@ async fn a_chain_longer_than_the_cache_keeps_its_head_under_every_policy() {
         let mut settings = settings();
         (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (2 << 20, 0);
         settings.cache.policy = Some(policy.recipe().name.to_owned());
-        let house = House::open(settings).await;
+        let fixture = Fixture::open(settings).await;
         let names: Vec<String> = (0..300).map(|depth| depth.to_string()).collect();
         let (block, mut parent, mut body) = (payload(5, 16 << 10), "", Vec::new());
         for name in &names {
             body.extend(frame(name, parent, 16, None, &block));
             parent = name;
         }
-        let request = house.http(Method::POST, "/v1/kv/put");
+        let request = fixture.http(Method::POST, "/v1/kv/put");
         assert_eq!(
             json(request.header("content-type", FRAMES).body(body))
                 .await
@@ -213,7 +221,7 @@ async fn a_chain_longer_than_the_cache_keeps_its_head_under_every_policy() {
             200
         );
         // The first of the two shards is full after 64 blocks at the earliest.
-        let (held, leading) = held(&house, &names).await;
+        let (held, leading) = held(&fixture, &names).await;
         assert!(
             leading >= 60 && leading * 2 > held,
             "{policy:?}: {leading} of {held}"
@@ -225,21 +233,21 @@ async fn a_chain_longer_than_the_cache_keeps_its_head_under_every_policy() {
 async fn nine_tenths_of_a_full_cache_are_payload_at_the_worst_block_size() {
     let mut settings = settings();
     (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (8 << 20, 0);
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     let block = payload(6, (16 << 10) + 1);
     let names: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
     let body: Vec<u8> = names
         .iter()
         .flat_map(|name| frame(name, "", 16, None, &block))
         .collect();
-    let request = house.http(Method::POST, "/v1/kv/put");
+    let request = fixture.http(Method::POST, "/v1/kv/put");
     assert_eq!(
         json(request.header("content-type", FRAMES).body(body))
             .await
             .0,
         200
     );
-    let (held, _) = held(&house, &names).await;
+    let (held, _) = held(&fixture, &names).await;
     assert!(held * block.len() * 10 >= 9 * 8 * MIB, "{held} blocks");
 }
 
@@ -253,23 +261,23 @@ async fn oversize_blocks_that_come_to_nothing_do_not_empty_the_cache() {
         ..ServiceSettings::default()
     };
     settings.services.insert("left".to_owned(), small_quota);
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     // Six MiB: there is room for one loan beside them, and not for three.
     let names: Vec<String> = (0..96).map(|number| number.to_string()).collect();
     let (small, large) = (payload(7, 64 << 10), payload(8, 3 * MIB));
     for name in &names {
-        assert_eq!(json(put(&house, name, &small)).await.0, 201);
+        assert_eq!(json(put(&fixture, name, &small)).await.0, 201);
     }
     for name in ["a", "b", "c", "d"] {
-        let beyond_quota = put(&house, name, &large).header("x-ultrakv-service", "left");
+        let beyond_quota = put(&fixture, name, &large).header("x-ultrakv-service", "left");
         assert_eq!(failure(beyond_quota).await, (507, "quota_full".to_owned()));
-        let damaged = put(&house, name, &large).header("x-ultrakv-checksum", "0000000000000000");
+        let damaged = put(&fixture, name, &large).header("x-ultrakv-checksum", "0000000000000000");
         assert_eq!(
             failure(damaged).await,
             (400, "checksum_mismatch".to_owned())
         );
     }
-    assert_eq!(held(&house, &names).await.0, names.len());
+    assert_eq!(held(&fixture, &names).await.0, names.len());
 }
 
 #[tokio::test]
@@ -277,11 +285,11 @@ async fn a_block_whose_parent_was_deleted_is_stored_in_a_cache_that_is_mostly_fu
     let mut settings = settings();
     (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (4 << 20, 0);
     settings.cache.devices = Devices::Count(1);
-    let house = House::open(settings).await;
+    let fixture = Fixture::open(settings).await;
     for name in ["x", "y", "z"] {
-        assert_eq!(json(put(&house, name, &payload(9, MIB))).await.0, 201);
+        assert_eq!(json(put(&fixture, name, &payload(9, MIB))).await.0, 201);
     }
-    assert_eq!(json(put(&house, "a", b"parent")).await.0, 201);
-    send(house.http(Method::DELETE, "/v1/kv/blocks/a")).await;
-    assert_eq!(json(put(&house, "b?parent=a", b"child")).await.0, 201);
+    assert_eq!(json(put(&fixture, "a", b"parent")).await.0, 201);
+    send(fixture.http(Method::DELETE, "/v1/kv/blocks/a")).await;
+    assert_eq!(json(put(&fixture, "b?parent=a", b"child")).await.0, 201);
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, json as body};
 use tokio::sync::mpsc;
 use ultrakv_config::TargetSettings;
 
-use crate::fixture::{House, json, once_it_keeps_entries, settings_with_services};
+use crate::fixture::{Fixture, json, once_it_keeps_entries, settings_with_services};
 
 /// Longer than the busiest machine takes.
 const WITHIN: Duration = Duration::from_secs(120);
@@ -90,15 +90,15 @@ impl Message {
 }
 
 /// A house whose service `bul` tells a receiver of its tasks.
-async fn house(secret: &[u8]) -> (House, mpsc::UnboundedReceiver<Message>) {
-    house_with(secret, Arc::default(), None).await
+async fn fixture(secret: &[u8]) -> (Fixture, mpsc::UnboundedReceiver<Message>) {
+    fixture_with(secret, Arc::default(), None).await
 }
 
-async fn house_with(
+async fn fixture_with(
     secret: &[u8],
     given_up: Arc<AtomicUsize>,
     token_file: Option<PathBuf>,
-) -> (House, mpsc::UnboundedReceiver<Message>) {
+) -> (Fixture, mpsc::UnboundedReceiver<Message>) {
     let (told, heard) = mpsc::unbounded_channel();
     let hooks = Hooks {
         told,
@@ -128,7 +128,7 @@ async fn house_with(
     settings.outbound.targets.insert("hooks".to_owned(), target);
     let bul = settings.services.get_mut("bul").expect("a service");
     bul.webhook = Some("hooks".to_owned());
-    (House::open(settings).await, heard)
+    (Fixture::open(settings).await, heard)
 }
 
 async fn next(heard: &mut mpsc::UnboundedReceiver<Message>) -> Message {
@@ -139,10 +139,10 @@ async fn next(heard: &mut mpsc::UnboundedReceiver<Message>) -> Message {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
     let secret = [7; 32];
-    let (house, mut heard) = house(&secret).await;
+    let (fixture, mut heard) = fixture(&secret).await;
     let order = body!({"query": "A plan that nobody else reads", "max_length": 4});
     let queued =
-        once_it_keeps_entries(|| house.service("bul", Method::POST, "/query").json(&order));
+        once_it_keeps_entries(|| fixture.service("bul", Method::POST, "/query").json(&order));
     let queued = queued.await;
     let request_id = queued.headers()["x-request-id"].clone();
     let queued: Value = queued.json().await.expect("JSON");
@@ -162,7 +162,7 @@ async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
 
     let seen = async {
         loop {
-            let (status, seen) = json(house.admin(Method::GET, "/v1/webhooks")).await;
+            let (status, seen) = json(fixture.admin(Method::GET, "/v1/webhooks")).await;
             let service = &seen["services"][0];
             // It is counted before it is taken off the list of those that wait.
             if status == 200 && service["delivered"] == 1 && service["waiting"] == 0 {
@@ -195,10 +195,10 @@ async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_of_workflows_are_signed_too() {
     let secret = [9; 24];
-    let (house, mut heard) = house(&secret).await;
+    let (fixture, mut heard) = fixture(&secret).await;
     let ask = async |path: &str, sent: &Value| {
         let asked = once_it_keeps_entries(|| {
-            house
+            fixture
                 .service("business_agents", Method::POST, path)
                 .json(sent)
         });
@@ -224,10 +224,15 @@ async fn notifications_of_workflows_are_signed_too() {
 }
 
 /// A request that needs entries, and its answer.
-async fn ask(house: &House, service: &str, request: (Method, &str), sent: &Value) -> (u16, Value) {
+async fn ask(
+    fixture: &Fixture,
+    service: &str,
+    request: (Method, &str),
+    sent: &Value,
+) -> (u16, Value) {
     let (method, path) = request;
     let asked = || {
-        let asked = house.service(service, method.clone(), path);
+        let asked = fixture.service(service, method.clone(), path);
         if sent.is_null() {
             asked
         } else {
@@ -240,20 +245,20 @@ async fn ask(house: &House, service: &str, request: (Method, &str), sent: &Value
 }
 
 /// What registers the receiver, at a place of its own.
-async fn wish(house: &House) -> Value {
-    let (_, targets) = json(house.admin(Method::GET, "/v1/outbound")).await;
+async fn wish(fixture: &Fixture) -> Value {
+    let (_, targets) = json(fixture.admin(Method::GET, "/v1/outbound")).await;
     let url = targets["targets"][0]["url"].as_str().expect("a URL");
     body!({"url": format!("{url}/mine"), "events": ["task.completed"], "secret": "webhook-secret"})
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_registers_is_told_of_all_that_its_door_leads_to_until_it_is_removed() {
-    let (house, mut heard) = house(&[7; 32]).await;
+    let (fixture, mut heard) = fixture(&[7; 32]).await;
     let (gateway, path) = ("integration_system", "/api/v1/webhooks");
-    let mut wanted = wish(&house).await;
+    let mut wanted = wish(&fixture).await;
     let url = wanted["url"].as_str().expect("a URL").to_owned();
     wanted["url"] = body!(format!("{url}?key=secret"));
-    let (status, registered) = ask(&house, gateway, (Method::POST, path), &wanted).await;
+    let (status, registered) = ask(&fixture, gateway, (Method::POST, path), &wanted).await;
     assert_eq!(status, 201, "{registered}");
     let services = registered["services"].as_array().expect("services");
     assert!(services.contains(&body!("export_ia")), "{registered}");
@@ -261,7 +266,7 @@ async fn whoever_registers_is_told_of_all_that_its_door_leads_to_until_it_is_rem
     let content = body!({"title": "Hours", "sections": [{"content": "Never on Sundays."}]});
     let order = body!({"content": content, "format": "txt"});
     let export = (Method::POST, "/api/v1/export");
-    let (_, queued) = ask(&house, "export_ia", export, &order).await;
+    let (_, queued) = ask(&fixture, "export_ia", export, &order).await;
     let (first, second) = (next(&mut heard).await, next(&mut heard).await);
     let told = first.checked(b"webhook-secret");
     assert_eq!(told, second.checked(b"webhook-secret"), "again");
@@ -270,11 +275,11 @@ async fn whoever_registers_is_told_of_all_that_its_door_leads_to_until_it_is_rem
     assert_eq!(told["data"]["task_id"], queued["task_id"]);
 
     let nothing = Value::Null;
-    let (_, listed) = ask(&house, gateway, (Method::GET, path), &nothing).await;
+    let (_, listed) = ask(&fixture, gateway, (Method::GET, path), &nothing).await;
     assert_eq!(listed["webhooks"], body!([registered]));
-    let (_, elsewhere) = ask(&house, "export_ia", (Method::GET, path), &nothing).await;
+    let (_, elsewhere) = ask(&fixture, "export_ia", (Method::GET, path), &nothing).await;
     assert_eq!(elsewhere["webhooks"], body!([]), "not its own");
-    let (_, seen) = json(house.admin(Method::GET, "/v1/webhooks")).await;
+    let (_, seen) = json(fixture.admin(Method::GET, "/v1/webhooks")).await;
     assert!(!seen.to_string().contains("secret"), "{seen}");
     let services = seen["services"].as_array().expect("services");
     let export = services.iter().find(|it| it["service"] == "export_ia");
@@ -286,23 +291,23 @@ async fn whoever_registers_is_told_of_all_that_its_door_leads_to_until_it_is_rem
     let id = registered["webhook_id"].as_str().expect("a name");
     let path = format!("{path}/{id}");
     for expected in [200, 404] {
-        let (status, told) = ask(&house, gateway, (Method::DELETE, &path), &nothing).await;
+        let (status, told) = ask(&fixture, gateway, (Method::DELETE, &path), &nothing).await;
         assert_eq!(status, expected, "{told}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_remove_what_callers_have_registered() {
-    let (house, _heard) = house(&[7; 32]).await;
-    let wanted = wish(&house).await;
-    let (_, made) = ask(&house, "bul", (Method::POST, "/webhooks"), &wanted).await;
+    let (fixture, _heard) = fixture(&[7; 32]).await;
+    let wanted = wish(&fixture).await;
+    let (_, made) = ask(&fixture, "bul", (Method::POST, "/webhooks"), &wanted).await;
     let id = made["webhook_id"].as_str().expect("a name");
     let path = format!("/v1/webhooks/{id}");
     for expected in [200, 404] {
-        let removed = once_it_keeps_entries(|| house.admin(Method::DELETE, &path)).await;
+        let removed = once_it_keeps_entries(|| fixture.admin(Method::DELETE, &path)).await;
         assert_eq!(removed.status(), expected);
     }
-    let listed = ask(&house, "bul", (Method::GET, "/webhooks"), &Value::Null);
+    let listed = ask(&fixture, "bul", (Method::GET, "/webhooks"), &Value::Null);
     assert_eq!(listed.await.1["webhooks"], body!([]));
 }
 
@@ -313,10 +318,14 @@ async fn a_webhook_ends_with_the_token_that_it_was_registered_with() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("tokens");
     std::fs::write(&file, format!("admin {ADMIN}\nbul {BUL}\n")).expect("written");
-    let (house, mut heard) = house_with(&[7; 32], Arc::default(), Some(file)).await;
-    let admin = |method, path: &str| house.admin(method, path).bearer_auth(ADMIN);
+    let (fixture, mut heard) = fixture_with(&[7; 32], Arc::default(), Some(file)).await;
+    let admin = |method, path: &str| fixture.admin(method, path).bearer_auth(ADMIN);
     let bul = async |token: &str, path: &str, sent: &Value| {
-        let asked = || house.service("bul", Method::POST, path).bearer_auth(token);
+        let asked = || {
+            fixture
+                .service("bul", Method::POST, path)
+                .bearer_auth(token)
+        };
         let answer = once_it_keeps_entries(|| asked().json(sent)).await;
         assert!(answer.status().is_success(), "{}", answer.status());
         answer.json::<Value>().await.expect("JSON")
@@ -356,8 +365,8 @@ async fn a_webhook_ends_with_the_token_that_it_was_registered_with() {
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_receivers_that_never_answer_hold_up_no_message_to_the_operators() {
     let given_up = Arc::new(AtomicUsize::new(0));
-    let (house, mut heard) = house_with(&[7; 32], Arc::clone(&given_up), None).await;
-    let mut wanted = wish(&house).await;
+    let (fixture, mut heard) = fixture_with(&[7; 32], Arc::clone(&given_up), None).await;
+    let mut wanted = wish(&fixture).await;
     let url = wanted["url"]
         .as_str()
         .expect("a URL")
@@ -366,12 +375,12 @@ async fn callers_receivers_that_never_answer_hold_up_no_message_to_the_operators
     // As many as a service has places for on a node.
     for _ in 0..4 {
         let request = (Method::POST, "/api/v1/webhooks");
-        let (status, registered) = ask(&house, "bul", request, &wanted).await;
+        let (status, registered) = ask(&fixture, "bul", request, &wanted).await;
         assert_eq!(status, 201, "{registered}");
     }
     let order = async |query: &str| {
         let order = body!({"query": query, "max_length": 4});
-        let (_, queued) = ask(&house, "bul", (Method::POST, "/query"), &order).await;
+        let (_, queued) = ask(&fixture, "bul", (Method::POST, "/query"), &order).await;
         queued["task_id"].clone()
     };
     order("The first document").await;
@@ -391,13 +400,13 @@ async fn callers_receivers_that_never_answer_hold_up_no_message_to_the_operators
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_detectors_batches_are_told_too_and_can_be_read_then() {
-    let (house, mut heard) = house(&[7; 32]).await;
-    let (detector, wanted) = ("content_redundancy", wish(&house).await);
-    let (status, _) = ask(&house, detector, (Method::POST, "/webhooks"), &wanted).await;
+    let (fixture, mut heard) = fixture(&[7; 32]).await;
+    let (detector, wanted) = ("content_redundancy", wish(&fixture).await);
+    let (status, _) = ask(&fixture, detector, (Method::POST, "/webhooks"), &wanted).await;
     assert_eq!(status, 201);
     let input = body!({"content": "a text that is long enough"});
     let jobs = body!({"jobs": [{"operation": "analyze", "input": input}]});
-    let (_, batch) = ask(&house, detector, (Method::POST, "/batch/process"), &jobs).await;
+    let (_, batch) = ask(&fixture, detector, (Method::POST, "/batch/process"), &jobs).await;
     let told = next(&mut heard).await.checked(b"webhook-secret");
     assert_eq!(told["data"]["kind"], "batch");
     assert_eq!(told["data"]["task_id"], batch["data"]["batch_id"]);
@@ -405,14 +414,14 @@ async fn the_detectors_batches_are_told_too_and_can_be_read_then() {
     let version = id.as_bytes().get(14);
     assert_eq!(version, Some(&b'7'), "names are in the order of time: {id}");
     let path = format!("/batch/{id}");
-    let (status, found) = ask(&house, detector, (Method::GET, &path), &Value::Null).await;
+    let (status, found) = ask(&fixture, detector, (Method::GET, &path), &Value::Null).await;
     assert_eq!((status, &found), (200, &batch));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_urls_of_servers_that_callers_may_name_are_registered() {
-    let (house, _heard) = house(&[7; 32]).await;
-    let good = wish(&house).await;
+    let (fixture, _heard) = fixture(&[7; 32]).await;
+    let good = wish(&fixture).await;
     let rows = [
         (
             "url",
@@ -432,7 +441,7 @@ async fn only_urls_of_servers_that_callers_may_name_are_registered() {
         let mut wrong = good.clone();
         wrong[field] = value;
         let request = (Method::POST, "/api/v1/webhooks");
-        let (status, refused) = ask(&house, "bul", request, &wrong).await;
+        let (status, refused) = ask(&fixture, "bul", request, &wrong).await;
         assert_eq!((status, &refused["code"]), (400, &body!(code)), "{refused}");
     }
 }

@@ -12,28 +12,28 @@ use tokio::sync::watch;
 use ultrakv_cache::EffectiveDomain;
 use ultrakv_gateway_core::outbound::OutboundError;
 
-use super::stored::Kept;
+use super::stored::CachedResponse;
 
 /// Who asks, and what.
 type Key = (EffectiveDomain, [u8; 32]);
 
-/// What a call brought.
+/// The result of a coalesced upstream call.
 #[derive(Debug, Clone)]
-pub(super) enum Landed {
+pub(super) enum FlightResult {
     /// An answer for everybody, and how old it is.
-    Kept(Arc<Kept>, Duration),
+    Kept(Arc<CachedResponse>, Duration),
     /// An answer for the caller alone: each has to call for itself.
     Own,
     /// Nothing.
     Failed(OutboundError),
 }
 
-type Told = watch::Sender<Option<Landed>>;
+type ResultSender = watch::Sender<Option<FlightResult>>;
 
 /// The calls in the air. Cheap to clone; clones share.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flights {
-    table: Arc<Mutex<BTreeMap<Key, watch::Receiver<Option<Landed>>>>>,
+    table: Arc<Mutex<BTreeMap<Key, watch::Receiver<Option<FlightResult>>>>>,
 }
 
 /// What joining gave.
@@ -50,12 +50,12 @@ pub(super) enum Joined {
 pub(super) struct Lead {
     flights: Flights,
     key: Key,
-    told: Told,
+    told: ResultSender,
 }
 
 /// Somebody who waits for another's call.
 #[derive(Debug)]
-pub(super) struct Follower(watch::Receiver<Option<Landed>>);
+pub(super) struct Follower(watch::Receiver<Option<FlightResult>>);
 
 impl Flights {
     pub(super) fn join(&self, key: Key) -> Joined {
@@ -75,7 +75,7 @@ impl Flights {
 
 impl Lead {
     /// Tells everybody who waits. Whoever asks from now on starts a new call.
-    pub(super) fn land(&self, landed: Landed) {
+    pub(super) fn land(&self, landed: FlightResult) {
         self.flights.table.lock().remove(&self.key);
         self.told.send_replace(Some(landed));
     }
@@ -91,7 +91,7 @@ impl Drop for Lead {
 
 impl Follower {
     /// What the call brought; `None` when its caller went away before.
-    pub(super) async fn landed(mut self) -> Option<Landed> {
+    pub(super) async fn landed(mut self) -> Option<FlightResult> {
         let landed = self.0.wait_for(Option::is_some).await.ok()?;
         landed.clone()
     }

@@ -33,10 +33,10 @@ use ultrakv_cluster::{ClusterHandle, EntryOptions, OnlyIf, trace};
 use ultrakv_gateway_core::outbound::{Call, OutboundError, Reply, Target};
 use ultrakv_gateway_inference::process::CacheControl;
 
-use self::flights::{Flights, Joined, Landed, Lead};
+use self::flights::{FlightResult, Flights, Joined, Lead};
 pub(crate) use self::rules::{Defaults, is_hop};
 use self::rules::{allowance, end_to_end};
-use self::stored::{Kept, answer, ms};
+use self::stored::{CachedResponse, answer, ms};
 
 /// What keeps our entries apart from others of the same domain: it is not UTF-8, so no client's name begins with it.
 const PREFIX: &[u8] = b"\xffultrakv:forward:";
@@ -181,11 +181,11 @@ impl Forwarder {
                     let left = self.cluster.clock().remaining(fetch.deadline);
                     let landed = tokio::time::timeout(left, follower.landed()).await;
                     match landed {
-                        Ok(Some(Landed::Kept(kept, age))) => {
+                        Ok(Some(FlightResult::Kept(kept, age))) => {
                             return Ok(kept.response(age, "ultrakv; fwd=uri-miss; collapsed"));
                         }
-                        Ok(Some(Landed::Failed(error))) => return Err(error),
-                        Ok(Some(Landed::Own)) => {
+                        Ok(Some(FlightResult::Failed(error))) => return Err(error),
+                        Ok(Some(FlightResult::Own)) => {
                             let reply = fetch.target.call(&fetch.call()).await?;
                             return Ok(passed(reply, "ultrakv; fwd=uri-miss"));
                         }
@@ -216,7 +216,7 @@ impl Forwarder {
             return None;
         }
         let response = kept.response(age, "ultrakv; hit");
-        lead.land(Landed::Kept(Arc::new(kept), age));
+        lead.land(FlightResult::Kept(Arc::new(kept), age));
         Some(response)
     }
 
@@ -235,7 +235,7 @@ impl Forwarder {
             .any(|name| fetch.headers.contains_key(name));
         let allowed = allowance(reply.status, &reply.headers, authorized, fetch.defaults);
         let Some(allowance) = allowed else {
-            lead.land(Landed::Own);
+            lead.land(FlightResult::Own);
             return Ok(passed(reply, "ultrakv; fwd=uri-miss"));
         };
         let mut body = BytesMut::new();
@@ -245,25 +245,25 @@ impl Forwarder {
             let Some(piece) = piece else { break };
             body.extend_from_slice(&piece);
             if body.len() > BODY_BYTES_MAX {
-                lead.land(Landed::Own);
+                lead.land(FlightResult::Own);
                 return Ok(passed_after(body.freeze(), reply, "ultrakv; fwd=uri-miss"));
             }
         }
-        let kept = Arc::new(Kept {
+        let kept = Arc::new(CachedResponse {
             status: reply.status,
             headers: end_to_end(&reply.headers),
             body: body.freeze(),
             allowance,
         });
         self.keep(fetch, key, &kept).await;
-        lead.land(Landed::Kept(Arc::clone(&kept), Duration::ZERO));
+        lead.land(FlightResult::Kept(Arc::clone(&kept), Duration::ZERO));
         Ok(kept.response(Duration::ZERO, "ultrakv; fwd=uri-miss; stored"))
     }
 
     /// Tells those who wait why nothing comes. Where only the time of whoever called is over, they are told nothing, and one of them calls.
     fn fail(&self, fetch: &Fetch, lead: &Lead, error: &OutboundError) {
         if !self.cluster.clock().remaining(fetch.deadline).is_zero() {
-            lead.land(Landed::Failed(error.clone()));
+            lead.land(FlightResult::Failed(error.clone()));
         }
     }
 
@@ -281,7 +281,7 @@ impl Forwarder {
     }
 
     /// What is kept, and how old it is. Doubt is a miss.
-    async fn found(&self, fetch: &Fetch, key: &[u8; 32]) -> Option<(Kept, Duration)> {
+    async fn found(&self, fetch: &Fetch, key: &[u8; 32]) -> Option<(CachedResponse, Duration)> {
         let deadline = self
             .cluster
             .clock()
@@ -292,13 +292,13 @@ impl Forwarder {
             .entry_get(&fetch.domain, &name(key), deadline)
             .await;
         let found = found.ok()??;
-        let kept = Kept::decode(&found.value)?;
+        let kept = CachedResponse::decode(&found.value)?;
         let left = Duration::from_millis(found.ttl_ms?);
         let age = kept.allowance.whole().saturating_sub(left);
         Some((kept, age))
     }
 
-    async fn keep(&self, fetch: &Fetch, key: &[u8; 32], kept: &Kept) {
+    async fn keep(&self, fetch: &Fetch, key: &[u8; 32], kept: &CachedResponse) {
         let Some(value) = kept.encode() else {
             return;
         };

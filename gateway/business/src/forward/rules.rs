@@ -35,9 +35,9 @@ pub(crate) struct Defaults {
     pub(crate) stale: Duration,
 }
 
-/// How long an answer may be given again.
+/// How long a cached response may be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Allowance {
+pub(super) struct Freshness {
     /// As it is.
     pub(super) fresh: Duration,
     /// After that, while a new one is fetched.
@@ -46,7 +46,7 @@ pub(super) struct Allowance {
     pub(super) stale_if: Duration,
 }
 
-impl Allowance {
+impl Freshness {
     /// How long it is worth keeping.
     pub(super) fn whole(self) -> Duration {
         self.fresh
@@ -94,7 +94,7 @@ pub(super) fn allowance(
     headers: &HeaderMap,
     authorized: bool,
     defaults: Defaults,
-) -> Option<Allowance> {
+) -> Option<Freshness> {
     let says = Directives::of(headers);
     let own = ["no-store", "private", "no-cache"];
     if own.iter().any(|directive| says.has(directive))
@@ -122,7 +122,7 @@ pub(super) fn allowance(
     } else {
         defaults.stale
     };
-    let allowance = Allowance {
+    let allowance = Freshness {
         fresh: fresh.saturating_sub(age(headers)),
         stale_while: says.time("stale-while-revalidate").unwrap_or(stale),
         stale_if: says.time("stale-if-error").unwrap_or(stale),

@@ -10,21 +10,21 @@ use axum::response::Response;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::rules::{Allowance, age};
+use super::rules::{Freshness, age};
 
 /// Changes when the stored form does; another form is a miss.
 const FORM: u32 = 1;
 /// RFC 9211: what a cache did with a request.
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
-/// A kept answer.
+/// A cached HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Kept {
+pub(super) struct CachedResponse {
     pub(super) status: StatusCode,
     /// Without those of one connection.
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
-    pub(super) allowance: Allowance,
+    pub(super) allowance: Freshness,
 }
 
 /// What stands before the body.
@@ -37,7 +37,7 @@ struct Head {
     allowed_ms: [u64; 3],
 }
 
-impl Kept {
+impl CachedResponse {
     /// Its bytes, or `None` when a header is no text.
     pub(super) fn encode(&self) -> Option<Bytes> {
         let headers = self.headers.iter();
@@ -45,7 +45,7 @@ impl Kept {
             let value = value.to_str().ok()?.to_owned();
             Some((name.as_str().to_owned(), value))
         });
-        let Allowance {
+        let Freshness {
             fresh,
             stale_while,
             stale_if,
@@ -79,7 +79,7 @@ impl Kept {
             status: StatusCode::from_u16(head.status).ok()?,
             headers,
             body: bytes.slice(length.checked_add(4)?..),
-            allowance: Allowance {
+            allowance: Freshness {
                 fresh,
                 stale_while,
                 stale_if,
@@ -129,15 +129,15 @@ mod tests {
 
     use super::*;
 
-    fn kept(body: Vec<u8>) -> Kept {
+    fn kept(body: Vec<u8>) -> CachedResponse {
         let mut headers = HeaderMap::new();
         headers.append("x-many", HeaderValue::from_static("1"));
         headers.append("x-many", HeaderValue::from_static("2"));
-        Kept {
+        CachedResponse {
             status: StatusCode::NOT_FOUND,
             headers,
             body: body.into(),
-            allowance: Allowance {
+            allowance: Freshness {
                 fresh: Duration::from_secs(1),
                 stale_while: Duration::from_secs(2),
                 stale_if: Duration::from_secs(3),
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn an_answer_is_as_old_as_all_caches_have_made_it() {
         let mut kept = kept(Vec::new());
-        let age = |kept: &Kept| {
+        let age = |kept: &CachedResponse| {
             let response = kept.response(Duration::from_millis(5_900), "ultrakv; hit");
             response.headers()[header::AGE].clone()
         };
@@ -161,12 +161,12 @@ mod tests {
         #[test]
         fn an_answer_survives_being_kept(body in proptest::collection::vec(any::<u8>(), 0..64)) {
             let kept = kept(body);
-            prop_assert_eq!(Kept::decode(&kept.encode().unwrap()), Some(kept));
+            prop_assert_eq!(CachedResponse::decode(&kept.encode().unwrap()), Some(kept));
         }
 
         #[test]
         fn anything_else_is_a_miss(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            prop_assert_eq!(Kept::decode(&bytes.into()), None);
+            prop_assert_eq!(CachedResponse::decode(&bytes.into()), None);
         }
     }
 }

@@ -11,9 +11,9 @@ use ultrakv_services::analysis::Tongue;
 /// Most characters of a parameter in a path.
 pub(super) const PARAMETER_CHARS_MAX: usize = 255;
 
-/// A request as it was sent.
+/// A request before validation.
 #[derive(Debug, Clone)]
-pub(super) struct Sent {
+pub(super) struct RawRequest {
     /// The parameters of its path.
     pub(super) path: Vec<(String, String)>,
     /// What stood behind the `?`.
@@ -32,7 +32,7 @@ impl Checker {
     ///
     /// # Errors
     /// 400 naming the first field that is missing, wrong or unknown.
-    pub(super) fn check(&self, route: &Route, sent: Sent) -> Result<Value, Problem> {
+    pub(super) fn check(&self, route: &Route, sent: RawRequest) -> Result<Value, Problem> {
         let mut request = Map::new();
         let mut asked: Map<String, Value> = Map::new();
         for (name, text) in sent.query {

@@ -8,11 +8,11 @@ use ultrakv_gateway_inference::api::request_head::EVENT_STREAM;
 use ultrakv_services::analysis::Tongue;
 use ultrakv_services::export::Format;
 
-use super::action::Form;
+use super::action::ReplyKind;
 use super::check::PARAMETER_CHARS_MAX;
 use super::language::said;
 use super::prepare::HEALTH;
-use super::{Served, Service};
+use super::{Endpoint, Service};
 
 /// Failures that any route may answer with, and when.
 const FAILURES: [(&str, &str, &str); 14] = [
@@ -175,7 +175,7 @@ fn shorter(paths: &Map<String, Value>) -> Vec<(String, Value)> {
     webhooks.collect()
 }
 
-fn operation(served: &Served, tongue: Tongue) -> Value {
+fn operation(served: &Endpoint, tongue: Tongue) -> Value {
     let route = &served.route.route;
     let mut operation = json!({
         "summary": said(&route.summary, tongue),
@@ -195,7 +195,7 @@ fn operation(served: &Served, tongue: Tongue) -> Value {
 }
 
 /// Everything that a route may answer with, by status.
-fn responses(served: &Served, tongue: Tongue) -> Map<String, Value> {
+fn responses(served: &Endpoint, tongue: Tongue) -> Map<String, Value> {
     let route = &served.route.route;
     let form = served.route.action.form(&route.with);
     let failure = |told: &str| {
@@ -208,14 +208,14 @@ fn responses(served: &Served, tongue: Tongue) -> Map<String, Value> {
     });
     let mut responses: Map<String, Value> = failures.collect();
     let body = route.body.iter().flat_map(Fields::values);
-    if form == Form::Unbuilt || route.query.values().chain(body).any(is_unbuilt) {
+    if form == ReplyKind::Unbuilt || route.query.values().chain(body).any(is_unbuilt) {
         let told = pick(tongue, UNBUILT.0, UNBUILT.1);
         responses.insert("501".to_owned(), failure(told));
     }
     let good = match form {
-        Form::Unbuilt => return responses,
-        Form::Foreign => "default".to_owned(),
-        Form::Data | Form::File => route.status.to_string(),
+        ReplyKind::Unbuilt => return responses,
+        ReplyKind::Foreign => "default".to_owned(),
+        ReplyKind::Data | ReplyKind::File => route.status.to_string(),
     };
     let told = said(&route.summary, tongue);
     let answer = json!({"description": told, "content": content(served, form, tongue)});
@@ -224,18 +224,18 @@ fn responses(served: &Served, tongue: Tongue) -> Map<String, Value> {
 }
 
 /// What a good answer is, by its media type.
-fn content(served: &Served, form: Form, tongue: Tongue) -> Value {
+fn content(served: &Endpoint, form: ReplyKind, tongue: Tongue) -> Value {
     let mut content = Map::new();
     match form {
-        Form::Data => {
+        ReplyKind::Data => {
             let schema = answer(&served.route.route.answer);
             content.insert("application/json".to_owned(), json!({"schema": schema}));
         }
-        Form::File => content.extend(Format::ALL.map(|format| {
+        ReplyKind::File => content.extend(Format::ALL.map(|format| {
             let media_type = format.media_type().split(';').next();
             (media_type.unwrap_or_default().to_owned(), json!({}))
         })),
-        Form::Foreign | Form::Unbuilt => {
+        ReplyKind::Foreign | ReplyKind::Unbuilt => {
             content.insert("*/*".to_owned(), json!({}));
         }
     }

@@ -10,9 +10,9 @@ const PASSAGES_MAX: usize = 1_000;
 /// Characters of an error that are remembered: a system that lives elsewhere may say as much as it likes.
 const ERROR_CHARS_MAX: usize = 300;
 
-/// One request that was passed on.
+/// One request from a service to another.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Passage {
+pub(crate) struct JournalEntry {
     /// Its name.
     pub(crate) id: String,
     /// Who asked.
@@ -31,9 +31,9 @@ pub(crate) struct Passage {
     pub(crate) processing_time: f64,
 }
 
-/// Sums since the node started.
+/// Totals since the node started.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct Sums {
+pub(crate) struct JournalTotals {
     /// Requests passed on.
     pub(crate) total_requests: u64,
     /// Of these, failed.
@@ -52,13 +52,13 @@ pub(crate) struct Journal {
 
 #[derive(Debug, Default)]
 struct Inner {
-    last: VecDeque<Passage>,
-    sums: Sums,
+    last: VecDeque<JournalEntry>,
+    sums: JournalTotals,
 }
 
 impl Journal {
     /// Notes a request.
-    pub(crate) fn note(&self, mut passage: Passage) {
+    pub(crate) fn note(&self, mut passage: JournalEntry) {
         passage.error = passage
             .error
             .map(|error| error.chars().take(ERROR_CHARS_MAX).collect());
@@ -76,7 +76,7 @@ impl Journal {
     }
 
     /// The last requests that are wanted, latest first.
-    pub(crate) fn last(&self, wanted: impl Fn(&Passage) -> bool) -> Vec<Passage> {
+    pub(crate) fn last(&self, wanted: impl Fn(&JournalEntry) -> bool) -> Vec<JournalEntry> {
         let inner = self.inner.lock();
         inner
             .last
@@ -87,7 +87,7 @@ impl Journal {
     }
 
     /// The sums.
-    pub(crate) fn sums(&self) -> Sums {
+    pub(crate) fn sums(&self) -> JournalTotals {
         self.inner.lock().sums.clone()
     }
 }
@@ -100,7 +100,7 @@ mod tests {
     fn the_last_are_remembered_and_all_are_counted() {
         let journal = Journal::default();
         for number in 0..PASSAGES_MAX + 5 {
-            journal.note(Passage {
+            journal.note(JournalEntry {
                 id: number.to_string(),
                 source_system: "a".to_owned(),
                 target_system: "b",

@@ -49,20 +49,20 @@ pub struct Service {
     /// What it was made from.
     pub profile: Arc<Profile>,
     /// Every path that it answers at, with what it answers there.
-    served: Vec<Served>,
+    served: Vec<Endpoint>,
     /// Where in `served` each path is, for requests that come from other services.
     paths: matchit::Router<Vec<usize>>,
 }
 
-/// A route that a path leads to, and what the path says beside it.
-pub(crate) struct Way<'a> {
-    served: &'a Served,
+/// The route that matches a path, with the path's parameters.
+pub(crate) struct RouteMatch<'a> {
+    served: &'a Endpoint,
     parameters: Vec<(String, String)>,
 }
 
 /// One method at one path.
 #[derive(Clone)]
-pub(crate) struct Served {
+pub(crate) struct Endpoint {
     /// The whole path, with its parameters in braces.
     pub(crate) path: String,
     /// Whose route it is: another service's where that is mounted here.
@@ -79,13 +79,13 @@ pub(crate) struct Prepared {
     pub(crate) name: &'static str,
     action: &'static dyn Action,
     find: Option<Shape>,
-    keep: Option<Kept>,
+    keep: Option<KeepRule>,
     with: Shape,
     answer: Option<Shape>,
 }
 
-/// Under which name something is kept, and what where it is not the answer.
-struct Kept {
+/// The name under which a route stores a value, and the value if it is not the response itself.
+struct KeepRule {
     name: Shape,
     value: Option<Shape>,
 }
@@ -126,12 +126,12 @@ impl std::fmt::Debug for Catalogue {
 
 impl Service {
     /// Every path that it answers at.
-    pub(crate) fn served(&self) -> &[Served] {
+    pub(crate) fn served(&self) -> &[Endpoint] {
         &self.served
     }
 
     /// Each of its own routes once, at the first of its paths.
-    pub(crate) fn operations(&self) -> impl Iterator<Item = &Served> {
+    pub(crate) fn operations(&self) -> impl Iterator<Item = &Endpoint> {
         let prefix = self.profile.prefixes.first().map_or("", String::as_str);
         let own = self.served.iter();
         let own = own.filter(|served| served.service.name == self.name);
@@ -142,7 +142,7 @@ impl Service {
     }
 
     /// The route that answers this method at this path.
-    pub(crate) fn way(&self, method: Method, path: &str) -> Option<Way<'_>> {
+    pub(crate) fn way(&self, method: Method, path: &str) -> Option<RouteMatch<'_>> {
         let matched = self.paths.at(path).ok()?;
         let mut there = matched
             .value
@@ -150,7 +150,7 @@ impl Service {
             .filter_map(|index| self.served.get(*index));
         let served = there.find(|served| served.method() == method)?;
         let parameters = matched.params.iter();
-        Some(Way {
+        Some(RouteMatch {
             served,
             parameters: parameters
                 .map(|(name, value)| {
@@ -162,7 +162,7 @@ impl Service {
     }
 }
 
-impl Way<'_> {
+impl RouteMatch<'_> {
     /// The path as its profile writes it: one of few, unlike what callers send.
     pub(crate) fn path(&self) -> &str {
         &self.served.path
@@ -174,7 +174,7 @@ impl Way<'_> {
     }
 }
 
-impl Served {
+impl Endpoint {
     /// How it is asked.
     pub(crate) fn method(&self) -> Method {
         self.route.route.method

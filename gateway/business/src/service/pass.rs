@@ -10,22 +10,22 @@ use ultrakv_config::Method;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::action::{Call, Events};
-use super::check::Sent;
-use super::request::{Answered, Ask};
-use super::{Service, Way};
+use super::check::RawRequest;
+use super::request::{ServiceRequest, ServiceResponse};
+use super::{RouteMatch, Service};
 
 /// The largest file that is handed on inside JSON.
 const FILE_BYTES_MAX: usize = 8 << 20;
 
-/// What a service is asked, and at which of its routes.
-pub(super) struct Passed<'a> {
-    pub(super) way: Way<'a>,
+/// A request from one service to a route of another.
+pub(super) struct InternalRequest<'a> {
+    pub(super) way: RouteMatch<'a>,
     pub(super) query: Vec<(String, String)>,
     pub(super) data: Map<String, Value>,
 }
 
 /// Asks a service; answers its status and its JSON. A refusal is an answer too: its problem.
-pub(super) async fn pass(call: &Call, passed: Passed<'_>) -> (StatusCode, Value) {
+pub(super) async fn pass(call: &Call, passed: InternalRequest<'_>) -> (StatusCode, Value) {
     match asked(call, passed).await {
         Ok(answer) => answer,
         Err(problem) => told(call, problem),
@@ -40,8 +40,8 @@ pub(super) fn told(call: &Call, problem: Problem) -> (StatusCode, Value) {
     (problem.status(), told)
 }
 
-async fn asked(call: &Call, passed: Passed<'_>) -> Result<(StatusCode, Value), Problem> {
-    let Passed {
+async fn asked(call: &Call, passed: InternalRequest<'_>) -> Result<(StatusCode, Value), Problem> {
+    let InternalRequest {
         way,
         mut query,
         data,
@@ -52,9 +52,9 @@ async fn asked(call: &Call, passed: Passed<'_>) -> Result<(StatusCode, Value), P
         query.extend(data.into_iter().map(|(name, value)| (name, plain(&value))));
         Value::Null
     };
-    let ask = Ask {
+    let ask = ServiceRequest {
         caller: call.caller.clone(),
-        sent: Sent {
+        sent: RawRequest {
             path: way.parameters,
             query,
             body,
@@ -68,8 +68,8 @@ async fn asked(call: &Call, passed: Passed<'_>) -> Result<(StatusCode, Value), P
         headers: call.headers.clone(),
     };
     match way.served.answer(&call.state, ask).await? {
-        Answered::Json(status, value) => Ok((status, value)),
-        Answered::Whole(response) => json_of(response).await,
+        ServiceResponse::Json(status, value) => Ok((status, value)),
+        ServiceResponse::Whole(response) => json_of(response).await,
     }
 }
 
@@ -83,7 +83,7 @@ impl Service {
         method: Method,
         endpoint: &str,
         data: Map<String, Value>,
-    ) -> Result<Passed<'_>, Problem> {
+    ) -> Result<InternalRequest<'_>, Problem> {
         let (path, query) = endpoint.split_once('?').unwrap_or((endpoint, ""));
         let path = format!("/{}", path.trim_start_matches('/'));
         let way = self.way(method, &path).ok_or_else(|| {
@@ -92,7 +92,7 @@ impl Service {
                 .hint("the operations of the system list its routes")
                 .param("endpoint")
         })?;
-        Ok(Passed {
+        Ok(InternalRequest {
             way,
             query: parsed(query)?,
             data,

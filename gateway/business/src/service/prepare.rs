@@ -6,9 +6,9 @@ use std::sync::Arc;
 use serde_json::Value;
 use ultrakv_config::{Method, Profile, Route, Settings};
 
-use super::action::{self, Terms};
+use super::action::{self, ActionSignature};
 use super::shape::Shape;
-use super::{Kept, Prepared, Served, Service, lasting};
+use super::{Endpoint, KeepRule, Prepared, Service, lasting};
 
 /// Where every door of a service tells whether it can work: the original documents all of them.
 pub(super) const HEALTH: [&str; 3] = ["/health", "/health/test", "/api/v1/health"];
@@ -48,12 +48,12 @@ pub struct ProfileError {
     pub reason: String,
 }
 
-/// A profile and its routes.
-type Understood = (Arc<Profile>, Vec<Arc<Prepared>>);
+/// A validated profile and its routes.
+type PreparedProfile = (Arc<Profile>, Vec<Arc<Prepared>>);
 
 /// Every service with a profile, by name.
 pub(super) fn all(settings: &Settings) -> Result<BTreeMap<String, Arc<Service>>, ProfileError> {
-    let mut understood: BTreeMap<&str, Understood> = BTreeMap::new();
+    let mut understood: BTreeMap<&str, PreparedProfile> = BTreeMap::new();
     for (name, service) in &settings.services {
         let Some(profile) = &service.profile else {
             continue;
@@ -98,10 +98,15 @@ fn refusal(profile: &Profile, line: u64, reason: String) -> ProfileError {
 }
 
 /// Adds the routes of a service under a prefix.
-fn serve(prefix: &str, profile: &Arc<Profile>, routes: &[Arc<Prepared>], served: &mut Vec<Served>) {
+fn serve(
+    prefix: &str,
+    profile: &Arc<Profile>,
+    routes: &[Arc<Prepared>],
+    served: &mut Vec<Endpoint>,
+) {
     for route in routes {
         for path in &route.route.paths {
-            served.push(Served {
+            served.push(Endpoint {
                 path: format!("{prefix}{path}"),
                 service: Arc::clone(profile),
                 route: Arc::clone(route),
@@ -113,7 +118,7 @@ fn serve(prefix: &str, profile: &Arc<Profile>, routes: &[Arc<Prepared>], served:
 /// Where each path leads. Refuses two routes that one request could mean: the doors' router would stop the process over them.
 fn paths(
     profile: &Profile,
-    served: &[Served],
+    served: &[Endpoint],
 ) -> Result<matchit::Router<Vec<usize>>, ProfileError> {
     let mut at: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     let mut seen: BTreeSet<(&str, Method)> = BTreeSet::new();
@@ -185,7 +190,7 @@ fn prepare(route: &Route) -> Result<Prepared, String> {
             value => Some(Shape::new(value, &answered)?),
         };
         let name = text(&keep.name, &answered)?;
-        Ok::<Kept, String>(Kept { name, value })
+        Ok::<KeepRule, String>(KeepRule { name, value })
     });
     let first = route.paths.first().map_or("", String::as_str);
     Ok(Prepared {
@@ -220,7 +225,7 @@ fn fields(route: &Route) -> Result<BTreeSet<&str>, String> {
 }
 
 /// Holds `with` to the words that the action knows.
-fn understands(terms: &Terms, with: &Value) -> Result<(), String> {
+fn understands(terms: &ActionSignature, with: &Value) -> Result<(), String> {
     let given: Vec<&str> = match with {
         Value::Null => Vec::new(),
         Value::Object(with) => with.keys().map(String::as_str).collect(),

@@ -14,24 +14,24 @@ use ultrakv_gateway_inference::process::CacheControl;
 use ultrakv_gateway_inference::service_actor::Visit;
 use ultrakv_services::analysis::Tongue;
 
-use super::Served;
+use super::Endpoint;
 use super::action::{Call, Events, Reply};
-use super::check::{Checker, Sent};
+use super::check::{Checker, RawRequest};
 use super::language::{said, tag};
-use super::response::{Ending, Telling, put};
+use super::response::{Finisher, StreamingResponse, put};
 use super::shape::{Shape, scope};
-use super::store::Shelf;
+use super::store::ServiceStore;
 use crate::BusinessState;
 use crate::task::TaskId;
 
 /// How often a route that changes what it found begins again because somebody else changed it meanwhile.
 const CHANGES_MAX: usize = 8;
 
-/// A request, and who sent it.
+/// A request to a service, and its caller.
 #[derive(Clone)]
-pub(super) struct Ask {
+pub(super) struct ServiceRequest {
     pub(super) caller: Caller,
-    pub(super) sent: Sent,
+    pub(super) sent: RawRequest,
     pub(super) deadline: Deadline,
     pub(super) tongue: Tongue,
     pub(super) request_id: String,
@@ -40,15 +40,15 @@ pub(super) struct Ask {
     pub(super) headers: HeaderMap,
 }
 
-/// What is answered.
-pub(super) enum Answered {
+/// A complete response.
+pub(super) enum ServiceResponse {
     /// JSON, with its status.
     Json(StatusCode, Value),
     /// A response as it stands.
     Whole(Response),
 }
 
-impl Answered {
+impl ServiceResponse {
     /// Its status.
     pub(super) fn status(&self) -> StatusCode {
         match self {
@@ -58,7 +58,7 @@ impl Answered {
     }
 }
 
-impl Served {
+impl Endpoint {
     /// Answers a request, in one of the service's places.
     ///
     /// # Errors
@@ -67,8 +67,8 @@ impl Served {
     pub(super) async fn answer(
         &self,
         state: &BusinessState,
-        ask: Ask,
-    ) -> Result<Answered, Problem> {
+        ask: ServiceRequest,
+    ) -> Result<ServiceResponse, Problem> {
         let (services, service) = (state.processor.services(), &self.service.name);
         // Its own door has looked; other services that pass requests on, or have its routes among theirs, have not.
         if let Some(address) = ask.caller.address {
@@ -83,7 +83,9 @@ impl Served {
         let answered = match services.enter(service) {
             Ok(place) => match self.work(state, ask).await {
                 Ok(Outcome::Answered(answered)) => Ok(answered),
-                Ok(Outcome::Telling(telling)) => telling.response(place).await.map(Answered::Whole),
+                Ok(Outcome::Telling(telling)) => {
+                    telling.response(place).await.map(ServiceResponse::Whole)
+                }
                 Err(problem) => Err(problem),
             },
             Err(max) => Err(Problem::busy(format!(
@@ -107,8 +109,8 @@ impl Served {
         answered
     }
 
-    async fn work(&self, state: &BusinessState, ask: Ask) -> Result<Outcome, Problem> {
-        let Ask {
+    async fn work(&self, state: &BusinessState, ask: ServiceRequest) -> Result<Outcome, Problem> {
+        let ServiceRequest {
             mut caller,
             sent,
             deadline,
@@ -150,21 +152,21 @@ impl Served {
         });
         for _ in 0..CHANGES_MAX {
             match self.attempt(&call, values.clone()).await {
-                Err(Halt::Changed) => {}
-                Err(Halt::Refused(problem)) => return Err(problem),
+                Err(AttemptError::Changed) => {}
+                Err(AttemptError::Refused(problem)) => return Err(problem),
                 Ok(outcome) => return Ok(outcome),
             }
         }
-        Err(Halt::Changed.into())
+        Err(AttemptError::Changed.into())
     }
 
     /// Finds, does, answers and keeps, once.
-    async fn attempt(&self, call: &Call, mut values: Value) -> Result<Outcome, Halt> {
+    async fn attempt(&self, call: &Call, mut values: Value) -> Result<Outcome, AttemptError> {
         let route = &self.route;
         let mut found = None;
         if let Some(name) = &route.find {
             let name = self.name(name, &values)?;
-            let shelf = Shelf::of(&call.state.cluster, &call.caller.service, call.deadline)?;
+            let shelf = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
             let there = shelf.find(&name).await.map_err(Problem::from)?;
             let there = there.ok_or_else(nothing)?;
             put(&mut values, "found", there.value);
@@ -175,7 +177,7 @@ impl Served {
             Value::Null => json!({}),
             with => with,
         };
-        let ending = Ending {
+        let ending = Finisher {
             served: self.clone(),
             cluster: call.state.cluster.clone(),
             webhooks: call.state.webhooks.clone(),
@@ -192,12 +194,12 @@ impl Served {
         };
         let reply = route.action.run(call).await?;
         match reply {
-            Reply::Whole(response) => Ok(Answered::Whole(response).into()),
+            Reply::Whole(response) => Ok(ServiceResponse::Whole(response).into()),
             Reply::Data(result) => {
                 let (status, answer) = ending.answer(result).await?;
-                Ok(Answered::Json(status, answer).into())
+                Ok(ServiceResponse::Json(status, answer).into())
             }
-            Reply::Pieces(pieces) => Ok(Outcome::Telling(Box::new(Telling {
+            Reply::Pieces(pieces) => Ok(Outcome::Telling(Box::new(StreamingResponse {
                 pieces,
                 ending: Some(ending),
                 request_id,
@@ -230,35 +232,35 @@ impl Served {
 /// What an attempt came to.
 enum Outcome {
     /// The answer.
-    Answered(Answered),
+    Answered(ServiceResponse),
     /// An answer that is told while it is made.
-    Telling(Box<Telling>),
+    Telling(Box<StreamingResponse>),
 }
 
-impl From<Answered> for Outcome {
-    fn from(answered: Answered) -> Self {
+impl From<ServiceResponse> for Outcome {
+    fn from(answered: ServiceResponse) -> Self {
         Self::Answered(answered)
     }
 }
 
-/// Why an attempt gave no answer.
-pub(super) enum Halt {
+/// Why an attempt produced no response.
+pub(super) enum AttemptError {
     /// What it found has been changed since.
     Changed,
     /// It will not do better.
     Refused(Problem),
 }
 
-impl From<Halt> for Problem {
-    fn from(halt: Halt) -> Self {
+impl From<AttemptError> for Problem {
+    fn from(halt: AttemptError) -> Self {
         match halt {
-            Halt::Changed => Self::busy("others keep changing what this request changes"),
-            Halt::Refused(problem) => problem,
+            AttemptError::Changed => Self::busy("others keep changing what this request changes"),
+            AttemptError::Refused(problem) => problem,
         }
     }
 }
 
-impl From<Problem> for Halt {
+impl From<Problem> for AttemptError {
     fn from(problem: Problem) -> Self {
         Self::Refused(problem)
     }

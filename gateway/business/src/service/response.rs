@@ -21,15 +21,15 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::events::{json_event, response};
 
 use super::action::Piece;
-use super::request::Halt;
-use super::store::{Keeping, Shelf};
-use super::{Kept, Served};
+use super::request::AttemptError;
+use super::store::{PutOptions, ServiceStore};
+use super::{Endpoint, KeepRule};
 use crate::task::TaskId;
 use crate::webhook::Webhooks;
 
-/// What is still to be done once the action has its result.
-pub(super) struct Ending {
-    pub(super) served: Served,
+/// Builds the response from the action's result, and stores what the profile asks for.
+pub(super) struct Finisher {
+    pub(super) served: Endpoint,
     pub(super) cluster: ClusterHandle,
     /// Who is told of what is kept, if anybody is.
     pub(super) webhooks: Option<Webhooks>,
@@ -44,30 +44,33 @@ pub(super) struct Ending {
     pub(super) deadline: Deadline,
 }
 
-/// An answer that is told while it is made.
-pub(super) struct Telling {
+/// A response that is streamed while it is generated.
+pub(super) struct StreamingResponse {
     pub(super) pieces: BoxStream<'static, Result<Piece, Problem>>,
     /// Taken when nothing more will come.
-    pub(super) ending: Option<Ending>,
+    pub(super) ending: Option<Finisher>,
     pub(super) request_id: String,
 }
 
-impl Ending {
+impl Finisher {
     /// The answer, once it is kept.
-    pub(super) async fn answer(mut self, result: Value) -> Result<(StatusCode, Value), Halt> {
+    pub(super) async fn answer(
+        mut self,
+        result: Value,
+    ) -> Result<(StatusCode, Value), AttemptError> {
         let route = &self.served.route;
         put(&mut self.values, "result", result.clone());
         let answer = match &route.answer {
             Some(shape) => self.served.fill("answer", shape, &self.values)?,
             None => result,
         };
-        if let (Some(Kept { name, value }), Some(keep)) = (&route.keep, &route.route.keep) {
+        if let (Some(KeepRule { name, value }), Some(keep)) = (&route.keep, &route.route.keep) {
             let name = self.served.name(name, &self.values)?;
             let value = value
                 .as_ref()
                 .map(|value| self.served.fill("keep", value, &self.values));
             let value = value.transpose()?;
-            let keeping = Keeping {
+            let keeping = PutOptions {
                 class: if keep.firmly {
                     EntryClass::Kept
                 } else {
@@ -76,11 +79,11 @@ impl Ending {
                 ttl: keep.ttl.unwrap_or(self.ttl),
                 only_if: replaces(&name, self.found.as_ref()),
             };
-            let shelf = Shelf::of(&self.cluster, &self.service, self.deadline)?;
+            let shelf = ServiceStore::of(&self.cluster, &self.service, self.deadline)?;
             let put = shelf.put(&name, value.as_ref().unwrap_or(&answer), keeping);
             match put.await {
                 Ok(()) => self.tell_of(keep).await,
-                Err(EntryError::Conflict { .. }) => return Err(Halt::Changed),
+                Err(EntryError::Conflict { .. }) => return Err(AttemptError::Changed),
                 Err(error) => return Err(Problem::from(error).into()),
             }
         }
@@ -102,7 +105,7 @@ impl Ending {
     }
 }
 
-impl Telling {
+impl StreamingResponse {
     /// The response, whose body holds the request's place until it ends.
     ///
     /// # Errors

@@ -20,11 +20,11 @@ use ultrakv_gateway_inference::api::request_head::cache_control;
 use ultrakv_gateway_inference::stats::Figures;
 
 use super::action::Events;
-use super::check::Sent;
+use super::check::RawRequest;
 use super::language::{said, tag, tongue};
 use super::prepare::HEALTH;
-use super::request::{Answered, Ask};
-use super::{Served, Service, document};
+use super::request::{ServiceRequest, ServiceResponse};
+use super::{Endpoint, Service, document};
 use crate::BusinessState;
 use crate::webhook::routes;
 
@@ -63,9 +63,9 @@ pub fn routes(
                   headers: HeaderMap,
                   JsonOrDefault(Document(body)): JsonOrDefault<Document>| async move {
                 let path = path.iter();
-                let ask = Ask {
+                let ask = ServiceRequest {
                     caller,
-                    sent: Sent {
+                    sent: RawRequest {
                         path: path
                             .map(|(name, value)| (name.to_owned(), value.to_owned()))
                             .collect(),
@@ -118,11 +118,15 @@ fn standard(
         .merge(openapi::page())
 }
 
-async fn respond(served: &Served, state: &BusinessState, ask: Ask) -> Result<Response, Problem> {
+async fn respond(
+    served: &Endpoint,
+    state: &BusinessState,
+    ask: ServiceRequest,
+) -> Result<Response, Problem> {
     let language = HeaderValue::from_static(tag(ask.tongue));
     let mut response = match served.answer(state, ask).await? {
-        Answered::Whole(response) => response,
-        Answered::Json(status, value) => (status, Json(value)).into_response(),
+        ServiceResponse::Whole(response) => response,
+        ServiceResponse::Json(status, value) => (status, Json(value)).into_response(),
     };
     let headers = response.headers_mut();
     headers.entry(header::CONTENT_LANGUAGE).or_insert(language);

@@ -15,8 +15,8 @@ use ultrakv_gateway_core::problem::Problem;
 /// What keeps a service's own names apart from its clients': it is not UTF-8, and theirs are.
 const PREFIX: &[u8] = b"\xffultrakv:service:";
 
-/// The shelf of one service, for one request.
-pub(crate) struct Shelf<'a> {
+/// One service's stored values, accessed for one request.
+pub(crate) struct ServiceStore<'a> {
     cluster: &'a ClusterHandle,
     domain: Domain,
     deadline: Deadline,
@@ -30,9 +30,9 @@ pub(crate) struct Found {
     pub(crate) version: u64,
 }
 
-/// How something is to be kept.
+/// How a value is stored.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Keeping {
+pub(crate) struct PutOptions {
     /// Whether it may go when room is needed.
     pub(crate) class: EntryClass,
     /// When it goes in any case.
@@ -41,7 +41,7 @@ pub(crate) struct Keeping {
     pub(crate) only_if: OnlyIf,
 }
 
-impl<'a> Shelf<'a> {
+impl<'a> ServiceStore<'a> {
     /// The shelf of a service.
     ///
     /// # Errors
@@ -85,7 +85,7 @@ impl<'a> Shelf<'a> {
         &self,
         name: &str,
         value: &Value,
-        keeping: Keeping,
+        keeping: PutOptions,
     ) -> Result<(), EntryError> {
         let options = EntryOptions {
             class: keeping.class,

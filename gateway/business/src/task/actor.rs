@@ -20,7 +20,7 @@ use super::board::{Board, Row};
 use super::card::{Card, Status};
 use super::error::TaskError;
 use super::id::TaskId;
-use super::records::Turn;
+use super::records::Decision;
 use super::watch::Watch;
 use super::{RUNNING_SERVICE_MAX, Tasks, board};
 
@@ -47,8 +47,8 @@ impl ractor::Message for TaskMessage {}
 #[derive(Debug)]
 pub(super) struct TaskActor;
 
-/// Its memory.
-pub(super) struct Hands {
+/// The actor's state.
+pub(super) struct RunnerState {
     tasks: Tasks,
     me: Incarnation,
     watches: BTreeMap<String, Watch>,
@@ -66,10 +66,10 @@ struct Running {
     _task: AbortOnDropHandle<()>,
 }
 
-/// Tells the actor that an attempt is over, however it ended.
-struct Tell(ActorRef<TaskMessage>, TaskId, u64);
+/// Notifies the actor when an attempt ends, however it ends.
+struct AttemptGuard(ActorRef<TaskMessage>, TaskId, u64);
 
-impl Drop for Tell {
+impl Drop for AttemptGuard {
     fn drop(&mut self) {
         // A dead actor has no memory of it either.
         let _dead = self.0.cast(TaskMessage::Ended(self.1, self.2));
@@ -78,17 +78,17 @@ impl Drop for Tell {
 
 impl Actor for TaskActor {
     type Msg = TaskMessage;
-    type State = Hands;
+    type State = RunnerState;
     type Arguments = (Tasks, Incarnation);
 
     async fn pre_start(
         &self,
         myself: ActorRef<TaskMessage>,
         (tasks, me): Self::Arguments,
-    ) -> Result<Hands, ActorProcessingErr> {
+    ) -> Result<RunnerState, ActorProcessingErr> {
         tasks.inner.actor.store(Some(Arc::new(myself.clone())));
         myself.send_after(tasks.inner.look_every, || TaskMessage::Tick);
-        Ok(Hands {
+        Ok(RunnerState {
             tasks,
             me,
             watches: BTreeMap::new(),
@@ -102,31 +102,31 @@ impl Actor for TaskActor {
         &self,
         myself: ActorRef<TaskMessage>,
         message: TaskMessage,
-        hands: &mut Hands,
+        state: &mut RunnerState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             TaskMessage::Tick => {
-                let services = hands.tasks.inner.records.services();
-                hands.look(&myself, services, true).await;
-                myself.send_after(hands.tasks.inner.look_every, || TaskMessage::Tick);
+                let services = state.tasks.inner.records.services();
+                state.look(&myself, services, true).await;
+                myself.send_after(state.tasks.inner.look_every, || TaskMessage::Tick);
             }
             TaskMessage::Changed => {
-                let changed = std::mem::take(&mut *hands.tasks.inner.changed.lock());
-                hands
+                let changed = std::mem::take(&mut *state.tasks.inner.changed.lock());
+                state
                     .look(&myself, changed.into_iter().collect(), false)
                     .await;
             }
             TaskMessage::Ended(id, attempt) => {
                 let is_it = |running: &Running| running.attempt == attempt;
-                if hands.running.get(&id).is_some_and(is_it)
-                    && let Some(running) = hands.running.remove(&id)
+                if state.running.get(&id).is_some_and(is_it)
+                    && let Some(running) = state.running.remove(&id)
                 {
                     // There is room for the next.
-                    hands.tasks.changed(&running.service);
+                    state.tasks.changed(&running.service);
                 }
             }
             TaskMessage::Leave(deadline, reply) => {
-                hands.leave(deadline).await;
+                state.leave(deadline).await;
                 let _nobody_waits = reply.send(());
             }
         }
@@ -134,7 +134,7 @@ impl Actor for TaskActor {
     }
 }
 
-impl Hands {
+impl RunnerState {
     /// Looks at boards, and follows them.
     async fn look(&mut self, myself: &ActorRef<TaskMessage>, services: Vec<String>, beats: bool) {
         if self.has_left {
@@ -155,7 +155,7 @@ impl Hands {
                 .running
                 .values()
                 .filter(|running| running.service == service);
-            let look = Look {
+            let look = BoardPoll {
                 tasks: &self.tasks,
                 me: self.me,
                 most: RUNNING_SERVICE_MAX.saturating_sub(busy.count()),
@@ -200,7 +200,7 @@ impl Hands {
 
     fn begin(&mut self, myself: &ActorRef<TaskMessage>, service: &str, row: &Row) {
         self.attempts += 1;
-        let tell = Tell(myself.clone(), row.id, self.attempts);
+        let tell = AttemptGuard(myself.clone(), row.id, self.attempts);
         let (paused, is_paused) = watch::channel(row.is_paused);
         let attempt = Attempt {
             tasks: self.tasks.clone(),
@@ -259,8 +259,8 @@ impl Hands {
     }
 }
 
-/// One look at one board.
-struct Look<'a> {
+/// One poll of one board.
+struct BoardPoll<'a> {
     tasks: &'a Tasks,
     me: Incarnation,
     /// Tasks of this service that there is room for.
@@ -271,7 +271,7 @@ struct Look<'a> {
     beats: bool,
 }
 
-impl Look<'_> {
+impl BoardPoll<'_> {
     async fn at(
         self,
         service: String,
@@ -284,7 +284,7 @@ impl Look<'_> {
         let records = &self.tasks.inner.records;
         let seen = records.change(board(&service), deadline, |found: Option<Board>| {
             let Some(before) = found else {
-                return Turn::Leave(Board::default());
+                return Decision::Leave(Board::default());
             };
             watch.look(now, before.beats());
             watch.note(now, before.rows());
@@ -306,9 +306,9 @@ impl Look<'_> {
             taken = claims(&after).saturating_sub(claims(&before));
             self.room.fetch_sub(taken, Ordering::Relaxed);
             if after == before {
-                Turn::Leave(before)
+                Decision::Leave(before)
             } else {
-                Turn::Write(after.clone(), after)
+                Decision::Write(after.clone(), after)
             }
         });
         let seen = seen.await;

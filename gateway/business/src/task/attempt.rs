@@ -28,8 +28,8 @@ const DEATHS_MAX: u32 = 3;
 /// Counter: tasks that went off the board though their end could not be told. Labels: `service`.
 const UNTOLD: &str = "ultrakv_tasks_untold_total";
 
-/// What became of the begin of an attempt.
-enum Begun {
+/// The outcome of starting an attempt.
+enum StartOutcome {
     /// The work can begin.
     Yes(Box<Card>),
     /// The task is over, and is to be settled.
@@ -59,9 +59,9 @@ impl Attempt {
 
     async fn try_make(&self) -> Result<(), TaskError> {
         let card = match insist!(self.tasks, deadline => self.begin(deadline)) {
-            Ok(Begun::Yes(card)) => *card,
-            Ok(Begun::Over(card)) => return self.settle(&card).await,
-            Ok(Begun::Lost) => return Ok(()),
+            Ok(StartOutcome::Yes(card)) => *card,
+            Ok(StartOutcome::Over(card)) => return self.settle(&card).await,
+            Ok(StartOutcome::Lost) => return Ok(()),
             Err(TaskError::Missing) => {
                 let id = self.row.id;
                 return insist!(self.tasks, deadline => self.tasks.take_off(&self.service, id, deadline));
@@ -78,7 +78,7 @@ impl Attempt {
     }
 
     /// Puts this attempt into the card, unless a newer one is there.
-    async fn begin(&self, deadline: Deadline) -> Result<Begun, TaskError> {
+    async fn begin(&self, deadline: Deadline) -> Result<StartOutcome, TaskError> {
         let (row, me, now_ms) = (&self.row, self.me, self.tasks.now_ms());
         let mut is_newer = false;
         let card = self
@@ -110,9 +110,9 @@ impl Attempt {
             });
         let card = Box::new(card.await?);
         Ok(match card.status {
-            status if status.has_ended() => Begun::Over(card),
-            _ if is_newer => Begun::Lost,
-            _ => Begun::Yes(card),
+            status if status.has_ended() => StartOutcome::Over(card),
+            _ if is_newer => StartOutcome::Lost,
+            _ => StartOutcome::Yes(card),
         })
     }
 

@@ -42,9 +42,9 @@ pub(crate) struct Row {
     pub(crate) pause_ms: u64,
 }
 
-/// How often a life was heard of.
+/// The heartbeat counter of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Beat {
+pub(crate) struct Heartbeat {
     pub(crate) life: Incarnation,
     pub(crate) count: u64,
 }
@@ -57,7 +57,7 @@ pub(crate) struct Board {
     /// Those past [`OPEN_MAX`]: the first comes up when a row goes.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     further: VecDeque<Row>,
-    beats: Vec<Beat>,
+    beats: Vec<Heartbeat>,
     /// Whether no task shall begin.
     is_halted: bool,
 }
@@ -83,7 +83,7 @@ impl Board {
     }
 
     /// The lives that have claims.
-    pub(crate) fn beats(&self) -> &[Beat] {
+    pub(crate) fn beats(&self) -> &[Heartbeat] {
         &self.beats
     }
 
@@ -169,7 +169,7 @@ impl Board {
         self.forget_idle();
         let has_claims = self.rows.iter().any(|row| row.claim == Some(me));
         if has_claims && !self.beats.iter().any(|beat| beat.life == me) {
-            self.beats.push(Beat { life: me, count: 0 });
+            self.beats.push(Heartbeat { life: me, count: 0 });
         }
     }
 

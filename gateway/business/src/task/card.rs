@@ -90,10 +90,10 @@ impl Fault {
     }
 }
 
-/// Bytes beside a card: small text within it, anything else in pieces of its own.
+/// Bytes attached to a card: short text inline, anything else in separate entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Parcel {
+pub(crate) enum Payload {
     /// The text itself.
     Text(String),
     /// Entries of this stem, numbered from 0.
@@ -104,7 +104,7 @@ pub(crate) enum Parcel {
     },
 }
 
-impl Parcel {
+impl Payload {
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Text(text) => u64::try_from(text.len()).unwrap_or(u64::MAX),
@@ -120,7 +120,7 @@ pub struct FileCard {
     pub name: String,
     /// Its media type.
     pub media_type: String,
-    pub(crate) parcel: Parcel,
+    pub(crate) parcel: Payload,
 }
 
 impl FileCard {
@@ -168,9 +168,9 @@ pub struct Card {
     pub(crate) deaths: u32,
     /// Whether it must not be begun a second time.
     pub(crate) is_once: bool,
-    pub(crate) input: Parcel,
+    pub(crate) input: Payload,
     /// What its present attempt, or the last, wants the next to know.
-    pub(crate) saved: Option<Parcel>,
+    pub(crate) saved: Option<Payload>,
     #[serde(default)]
     pub(crate) ordered_by: OrderedBy,
 }
@@ -196,7 +196,7 @@ impl Card {
             runner: None,
             deaths: 0,
             is_once: false,
-            input: Parcel::Text(input),
+            input: Payload::Text(input),
             saved: None,
             ordered_by: OrderedBy::current(),
         }
@@ -219,12 +219,12 @@ impl Card {
         /// Names, numbers, and what an entry is charged besides its value.
         const OVERHEAD_BYTES: u64 = 1024;
         let result = u64::try_from(self.result.to_string().len()).unwrap_or(u64::MAX);
-        let parcels = self.parcels().map(Parcel::bytes).sum::<u64>();
+        let parcels = self.parcels().map(Payload::bytes).sum::<u64>();
         OVERHEAD_BYTES + parcels + result
     }
 
     /// Everything beside it.
-    pub(crate) fn parcels(&self) -> impl Iterator<Item = &Parcel> {
+    pub(crate) fn parcels(&self) -> impl Iterator<Item = &Payload> {
         let files = self.files.iter().map(|file| &file.parcel);
         std::iter::once(&self.input).chain(&self.saved).chain(files)
     }

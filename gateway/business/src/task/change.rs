@@ -9,7 +9,7 @@ use super::card::{Card, FileCard, Status};
 use super::commit::card_name;
 use super::error::TaskError;
 use super::id::TaskId;
-use super::records::{Place, Turn};
+use super::records::{Decision, RecordRef};
 use super::work::Done;
 use super::{Tasks, board};
 
@@ -90,8 +90,8 @@ impl Tasks {
         let added = records.change(board(service), deadline, |found: Option<Board>| {
             let mut board = found.unwrap_or_default();
             match board.add(row.clone(), further_max) {
-                Ok(()) => Turn::Write(board, true),
-                Err(_full) => Turn::Leave(false),
+                Ok(()) => Decision::Write(board, true),
+                Err(_full) => Decision::Leave(false),
             }
         });
         if !added.await? {
@@ -137,7 +137,10 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<Card, TaskError> {
         let name = card_name(id);
-        let found = self.inner.records.read(Place::of(service, &name), deadline);
+        let found = self
+            .inner
+            .records
+            .read(RecordRef::of(service, &name), deadline);
         found.await?.ok_or(TaskError::Missing)
     }
 
@@ -310,7 +313,7 @@ impl Tasks {
         let set = records.change(board(service), deadline, |found: Option<Board>| {
             let mut board = found.unwrap_or_default();
             board.set_halted(is_halted);
-            Turn::Write(board, ())
+            Decision::Write(board, ())
         });
         set.await?;
         self.changed(service);
@@ -339,9 +342,9 @@ impl Tasks {
             let mut board = found.unwrap_or_default();
             let has_claim = board.row(id).map(|row| row.claim.is_some());
             if board.set_paused(id, is_paused) {
-                Turn::Write(board, has_claim)
+                Decision::Write(board, has_claim)
             } else {
-                Turn::Leave(None)
+                Decision::Leave(None)
             }
         });
         marked.await?.ok_or(TaskError::Over)

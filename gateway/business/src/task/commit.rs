@@ -8,11 +8,11 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_cluster::{EntryError, Incarnation};
 
 use super::board::Board;
-use super::card::{Card, FileCard, Parcel};
+use super::card::{Card, FileCard, Payload};
 use super::ended::Ended;
 use super::error::TaskError;
 use super::id::TaskId;
-use super::records::{Place, Turn};
+use super::records::{Decision, RecordRef};
 use super::work::Made;
 use super::{Tasks, board, ended};
 
@@ -34,13 +34,13 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<(), TaskError> {
         let name = card_name(card.id);
-        let place = Place::of(service, &name);
+        let place = RecordRef::of(service, &name);
         let put = self
             .inner
             .records
             .change(place, deadline, |found: Option<Card>| match found {
-                None => Turn::Write(card.clone(), ()),
-                Some(_) => Turn::Leave(()),
+                None => Decision::Write(card.clone(), ()),
+                Some(_) => Decision::Leave(()),
             });
         put.await
     }
@@ -54,18 +54,18 @@ impl Tasks {
         mut turn: impl FnMut(&mut Card) -> Result<bool, TaskError>,
     ) -> Result<Card, TaskError> {
         let name = card_name(id);
-        let place = Place::of(service, &name);
+        let place = RecordRef::of(service, &name);
         let changed = self
             .inner
             .records
             .change(place, deadline, |found: Option<Card>| {
                 let Some(mut card) = found else {
-                    return Turn::Leave(Err(TaskError::Missing));
+                    return Decision::Leave(Err(TaskError::Missing));
                 };
                 match turn(&mut card) {
-                    Ok(true) => Turn::Write(card.clone(), Ok(card)),
-                    Ok(false) => Turn::Leave(Ok(card)),
-                    Err(error) => Turn::Leave(Err(error)),
+                    Ok(true) => Decision::Write(card.clone(), Ok(card)),
+                    Ok(false) => Decision::Leave(Ok(card)),
+                    Err(error) => Decision::Leave(Err(error)),
                 }
             });
         changed.await?
@@ -80,16 +80,16 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<(), TaskError> {
         let name = card_name(card.id);
-        let place = Place::of(service, &name);
+        let place = RecordRef::of(service, &name);
         let trimmed = self
             .inner
             .records
             .change(place, deadline, |found: Option<Card>| {
                 let Some(mut card) = found else {
-                    return Turn::Leave(None);
+                    return Decision::Leave(None);
                 };
-                let input = std::mem::replace(&mut card.input, Parcel::Text(String::new()));
-                Turn::Write(card, Some(input))
+                let input = std::mem::replace(&mut card.input, Payload::Text(String::new()));
+                Decision::Write(card, Some(input))
             });
         if let Some(input) = trimmed.await? {
             self.inner.records.discard(service, &input, deadline).await;
@@ -116,9 +116,9 @@ impl Tasks {
             match ended.add(card, bytes_max) {
                 Some(gone) => {
                     added = Some(gone);
-                    Turn::Write(ended, ())
+                    Decision::Write(ended, ())
                 }
-                None => Turn::Leave(()),
+                None => Decision::Leave(()),
             }
         });
         listed.await?;
@@ -150,9 +150,9 @@ impl Tasks {
         let removed = records.change(board(service), deadline, |found: Option<Board>| {
             let mut board = found.unwrap_or_default();
             if board.remove(id) {
-                Turn::Write(board, ())
+                Decision::Write(board, ())
             } else {
-                Turn::Leave(())
+                Decision::Leave(())
             }
         });
         removed.await
@@ -169,9 +169,9 @@ impl Tasks {
         let forgotten = records.change(ended(service), deadline, |found: Option<Ended>| {
             let mut ended = found.unwrap_or_default();
             if ended.forget(ids) {
-                Turn::Write(ended, ())
+                Decision::Write(ended, ())
             } else {
-                Turn::Leave(())
+                Decision::Leave(())
             }
         });
         forgotten.await
@@ -184,7 +184,10 @@ impl Tasks {
             records.discard(service, parcel, deadline).await;
         }
         let name = card_name(card.id);
-        if let Err(error) = records.delete(Place::of(service, &name), deadline).await {
+        if let Err(error) = records
+            .delete(RecordRef::of(service, &name), deadline)
+            .await
+        {
             tracing::debug!(code = error.code(), "a task stays until its time is over");
         }
     }
@@ -196,9 +199,9 @@ impl Tasks {
         card: &Card,
         bytes: Bytes,
         deadline: Deadline,
-    ) -> Result<Parcel, TaskError> {
+    ) -> Result<Payload, TaskError> {
         let stem = format!("{}/{}", card.id, TaskId::draw());
-        let place = Place::of(service, &stem);
+        let place = RecordRef::of(service, &stem);
         self.inner.records.pack(place, bytes, deadline).await
     }
 
@@ -274,10 +277,10 @@ impl Tasks {
         let records = &self.inner.records;
         let released = records.change(board(service), deadline, |found: Option<Board>| {
             let Some(mut board) = found else {
-                return Turn::Leave(());
+                return Decision::Leave(());
             };
             board.release(me, only);
-            Turn::Write(board, ())
+            Decision::Write(board, ())
         });
         released.await
     }
@@ -294,31 +297,31 @@ impl Tasks {
         let records = &self.inner.records;
         let put_off = records.change(board(service), deadline, |found: Option<Board>| {
             let Some(mut board) = found else {
-                return Turn::Leave(());
+                return Decision::Leave(());
             };
             board.put_off(me, id, pause_ms);
-            Turn::Write(board, ())
+            Decision::Write(board, ())
         });
         put_off.await
     }
 
     /// The patience of work that nobody waits for.
-    pub(super) fn patience(&self) -> Patience<'_> {
+    pub(super) fn patience(&self) -> RetryBudget<'_> {
         let clock = &self.inner.clock;
-        Patience {
+        RetryBudget {
             clock,
             give_up: clock.deadline(INSIST_FOR),
         }
     }
 }
 
-/// How long something is offered to a store that does not answer.
-pub(super) struct Patience<'a> {
+/// Limits how long a write is retried while the store is unavailable.
+pub(super) struct RetryBudget<'a> {
     clock: &'a Clock,
     give_up: Deadline,
 }
 
-impl Patience<'_> {
+impl RetryBudget<'_> {
     /// How long the next offer may take.
     pub(super) fn deadline(&self) -> Deadline {
         self.clock.deadline(OFFER_WITHIN)

@@ -37,8 +37,8 @@ pub struct Found {
     pub total: usize,
 }
 
-/// A task as both lists tell it.
-struct Line<'a> {
+/// A task in the form that the open and the ended list have in common.
+struct ListItem<'a> {
     id: TaskId,
     kind: &'a str,
     area: &'a str,
@@ -46,7 +46,7 @@ struct Line<'a> {
 }
 
 impl Wanted {
-    fn wants(&self, line: &Line<'_>) -> bool {
+    fn wants(&self, line: &ListItem<'_>) -> bool {
         self.kind.is_none_or(|kind| kind == line.kind)
             && self.area.as_deref().is_none_or(|area| area == line.area)
             && (!self.is_completed || line.status == Some(Status::Completed))
@@ -65,13 +65,13 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<Found, TaskError> {
         let (open, over) = self.lists(service, deadline).await?;
-        let open = open.open().map(|row| Line {
+        let open = open.open().map(|row| ListItem {
             id: row.id,
             kind: &row.kind,
             area: &row.area,
             status: None,
         });
-        let over = over.rows().iter().map(|row| Line {
+        let over = over.rows().iter().map(|row| ListItem {
             id: row.id,
             kind: &row.kind,
             area: &row.area,

@@ -64,7 +64,7 @@ pub use self::error::TaskError;
 pub use self::id::TaskId;
 pub use self::list::{Found, Wanted};
 pub use self::records::PARCEL_BYTES_MAX;
-pub(crate) use self::records::{Place, Records, Turn};
+pub(crate) use self::records::{Decision, RecordRef, Records};
 pub use self::work::{Done, Job, Listener, Made, Stop, Work};
 
 /// How often a node looks at the boards when nothing tells it to: the price of an idle node is one small read a service.
@@ -204,16 +204,16 @@ impl Tasks {
     }
 }
 
-const fn board(service: &str) -> Place<'_> {
-    Place {
+const fn board(service: &str) -> RecordRef<'_> {
+    RecordRef {
         service,
         name: "board",
         ttl_ms: None,
     }
 }
 
-const fn ended(service: &str) -> Place<'_> {
-    Place {
+const fn ended(service: &str) -> RecordRef<'_> {
+    RecordRef {
         service,
         name: "ended",
         ttl_ms: None,

@@ -16,7 +16,7 @@ use ultrakv_cluster::{ClusterHandle, EntryError, EntryOptions, OnlyIf};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::KEPT_FOR;
-use super::card::Parcel;
+use super::card::Payload;
 use super::error::TaskError;
 
 /// Most bytes of one parcel: the longest document of 1 MiB as any format, with room.
@@ -32,24 +32,24 @@ const CONFLICT_WAIT_MS_MAX: u64 = 32;
 /// Changes of one record that this node makes one after the other instead of against each other; records share these locks.
 const LOCKS: usize = 32;
 
-/// What a change decides when it has seen what is there.
-pub(crate) enum Turn<T, R> {
+/// What an update decides after reading the current value.
+pub(crate) enum Decision<T, R> {
     /// Write this, and answer that once it is written.
     Write(T, R),
     /// Leave it as it is.
     Leave(R),
 }
 
-/// One record of a service.
+/// Identifies one record of a service.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place<'a> {
+pub(crate) struct RecordRef<'a> {
     pub(crate) service: &'a str,
     pub(crate) name: &'a str,
     /// How long it is kept after each write; none for ever.
     pub(crate) ttl_ms: Option<u64>,
 }
 
-impl<'a> Place<'a> {
+impl<'a> RecordRef<'a> {
     /// Where something of one task lies, kept for as long as tasks are.
     pub(crate) fn of(service: &'a str, name: &'a str) -> Self {
         Self {
@@ -99,7 +99,7 @@ impl Records {
     /// A record.
     pub(crate) async fn read<T: DeserializeOwned>(
         &self,
-        place: Place<'_>,
+        place: RecordRef<'_>,
         deadline: Deadline,
     ) -> Result<Option<T>, TaskError> {
         let domain = self.domain(place.service)?;
@@ -113,9 +113,9 @@ impl Records {
     /// its change was written: it must come to the same when it finds its own work done.
     pub(crate) async fn change<T: DeserializeOwned + Serialize, R>(
         &self,
-        place: Place<'_>,
+        place: RecordRef<'_>,
         deadline: Deadline,
-        mut turn: impl FnMut(Option<T>) -> Turn<T, R>,
+        mut turn: impl FnMut(Option<T>) -> Decision<T, R>,
     ) -> Result<R, TaskError> {
         let _alone = match self.lock(place) {
             Some(lock) => {
@@ -134,8 +134,8 @@ impl Records {
                 None => (None, OnlyIf::Absent),
             };
             let (after, answer) = match turn(before) {
-                Turn::Write(after, answer) => (after, answer),
-                Turn::Leave(answer) => return Ok(answer),
+                Decision::Write(after, answer) => (after, answer),
+                Decision::Leave(answer) => return Ok(answer),
             };
             let value = serde_json::to_vec(&after).map_err(|_| TaskError::Unreadable)?;
             let options = EntryOptions {
@@ -162,7 +162,7 @@ impl Records {
     /// Deletes a record, whatever is there.
     pub(crate) async fn delete(
         &self,
-        place: Place<'_>,
+        place: RecordRef<'_>,
         deadline: Deadline,
     ) -> Result<(), TaskError> {
         let domain = self.domain(place.service)?;
@@ -177,17 +177,17 @@ impl Records {
     /// Keeps bytes under a stem that nobody used before.
     pub(crate) async fn pack(
         &self,
-        place: Place<'_>,
+        place: RecordRef<'_>,
         bytes: Bytes,
         deadline: Deadline,
-    ) -> Result<Parcel, TaskError> {
+    ) -> Result<Payload, TaskError> {
         if bytes.len() > PARCEL_BYTES_MAX {
             return Err(TaskError::TooLarge);
         }
         if bytes.len() <= TEXT_BYTES_MAX
             && let Ok(text) = std::str::from_utf8(&bytes)
         {
-            return Ok(Parcel::Text(text.to_owned()));
+            return Ok(Payload::Text(text.to_owned()));
         }
         let domain = self.domain(place.service)?;
         let pieces = (0..bytes.len()).step_by(PIECE_BYTES_MAX);
@@ -217,7 +217,7 @@ impl Records {
                 }
             }
         }
-        Ok(Parcel::Pieces {
+        Ok(Payload::Pieces {
             stem: place.name.to_owned(),
             count: u32::try_from(pieces.len()).unwrap_or(u32::MAX),
             bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
@@ -228,12 +228,12 @@ impl Records {
     pub(crate) async fn unpack(
         &self,
         service: &str,
-        parcel: &Parcel,
+        parcel: &Payload,
         deadline: Deadline,
     ) -> Result<Bytes, TaskError> {
         let (stem, count, bytes) = match parcel {
-            Parcel::Text(text) => return Ok(Bytes::copy_from_slice(text.as_bytes())),
-            Parcel::Pieces { stem, count, bytes } => (stem, *count, *bytes),
+            Payload::Text(text) => return Ok(Bytes::copy_from_slice(text.as_bytes())),
+            Payload::Pieces { stem, count, bytes } => (stem, *count, *bytes),
         };
         let domain = self.domain(service)?;
         let pieces = (0..usize::try_from(count).unwrap_or(0)).map(|index| {
@@ -255,13 +255,13 @@ impl Records {
     }
 
     /// Deletes the pieces of a parcel; what cannot be deleted now ends by its time.
-    pub(crate) async fn discard(&self, service: &str, parcel: &Parcel, deadline: Deadline) {
-        let Parcel::Pieces { stem, count, .. } = parcel else {
+    pub(crate) async fn discard(&self, service: &str, parcel: &Payload, deadline: Deadline) {
+        let Payload::Pieces { stem, count, .. } = parcel else {
             return;
         };
         for index in 0..usize::try_from(*count).unwrap_or(0) {
             let name = piece_name(stem, index);
-            if let Err(error) = self.delete(Place::of(service, &name), deadline).await {
+            if let Err(error) = self.delete(RecordRef::of(service, &name), deadline).await {
                 tracing::debug!(
                     code = error.code(),
                     "a piece of a task stays until its time is over"
@@ -271,14 +271,14 @@ impl Records {
         }
     }
 
-    fn lock(&self, place: Place<'_>) -> Option<&Mutex<()>> {
+    fn lock(&self, place: RecordRef<'_>) -> Option<&Mutex<()>> {
         let hash = xxh3_64(place.name.as_bytes()) ^ xxh3_64(place.service.as_bytes());
         let locks = u64::try_from(self.locks.len()).ok()?;
         self.locks.get(usize::try_from(hash % locks).ok()?)
     }
 
     /// Waits a little, each node for another time, so that the same ones do not meet again.
-    async fn step_back(&self, place: Place<'_>, conflict: u32) {
+    async fn step_back(&self, place: RecordRef<'_>, conflict: u32) {
         let most = (1_u64 << conflict.min(5)).min(CONFLICT_WAIT_MS_MAX);
         let instant = self.clock.boot_us().to_le_bytes();
         let chance = xxh3_64(&instant) ^ xxh3_64(place.name.as_bytes());

@@ -21,13 +21,13 @@ use super::*;
 const WITHIN: Duration = Duration::from_secs(60);
 const SERVICE: &str = "default";
 
-/// Work that tests steer: it counts its begins, saves a step, and ends when it gets a permit.
-struct Steered {
+/// Work that a test controls: it counts its starts, saves a checkpoint, and ends when it gets a permit.
+struct ControlledWork {
     began: AtomicU32,
     may_end: Semaphore,
 }
 
-impl Work for Arc<Steered> {
+impl Work for Arc<ControlledWork> {
     fn kind(&self) -> &'static str {
         "steered"
     }
@@ -73,10 +73,10 @@ impl Work for Arc<Steered> {
     }
 }
 
-/// Somebody who never takes note of an end.
-struct Deaf(AtomicU32);
+/// A listener that never acknowledges the end of a task.
+struct FailingListener(AtomicU32);
 
-impl Listener for Deaf {
+impl Listener for FailingListener {
     fn ended<'a>(
         &'a self,
         _service: &'a str,
@@ -88,19 +88,19 @@ impl Listener for Deaf {
     }
 }
 
-/// A node and two that run tasks on it.
-struct House {
+/// A node with two task runners.
+struct Fixture {
     node: Node,
     left: Tasks,
     right: Tasks,
-    steered: Arc<Steered>,
+    steered: Arc<ControlledWork>,
 }
 
-async fn house() -> House {
-    house_with(None).await
+async fn fixture() -> Fixture {
+    fixture_with(None).await
 }
 
-async fn house_with(listener: Option<Arc<dyn Listener>>) -> House {
+async fn fixture_with(listener: Option<Arc<dyn Listener>>) -> Fixture {
     let mut settings = Settings::default();
     settings.cache.bytes_max = 128 << 20;
     settings.cache.entry_bytes_max = 64 << 20;
@@ -109,7 +109,7 @@ async fn house_with(listener: Option<Arc<dyn Listener>>) -> House {
     let node = Node::start(plan).await.expect("a node");
     let plan = ClusterPlan::from_settings(&settings, "test");
     let cluster = ClusterHandle::start(plan, &node).await.expect("a cluster");
-    let steered = Arc::new(Steered {
+    let steered = Arc::new(ControlledWork {
         began: AtomicU32::new(0),
         may_end: Semaphore::new(0),
     });
@@ -130,7 +130,7 @@ async fn house_with(listener: Option<Arc<dyn Listener>>) -> House {
         Tasks::start(&node, name, plan).await.expect("an actor")
     };
     let (left, right) = (start("left", 1).await, start("right", 2).await);
-    House {
+    Fixture {
         node,
         left,
         right,
@@ -138,7 +138,7 @@ async fn house_with(listener: Option<Arc<dyn Listener>>) -> House {
     }
 }
 
-impl House {
+impl Fixture {
     fn deadline(&self) -> Deadline {
         self.node.clock().deadline(WITHIN)
     }
@@ -200,99 +200,99 @@ impl House {
 
 #[tokio::test]
 async fn a_task_is_done_once_and_its_file_is_whole() {
-    let house = house().await;
-    let id = house.create("work", false).await;
-    house.until_began(1).await;
-    house.steered.may_end.add_permits(1);
-    let card = house.until(id, |card| card.status.has_ended()).await;
+    let fixture = fixture().await;
+    let id = fixture.create("work", false).await;
+    fixture.until_began(1).await;
+    fixture.steered.may_end.add_permits(1);
+    let card = fixture.until(id, |card| card.status.has_ended()).await;
     assert_eq!((card.status, card.progress), (Status::Completed, 1.0));
     assert_eq!(card.result, json!({ "steps": 1 }));
-    let file = house
+    let file = fixture
         .right
-        .file(SERVICE, &card.files[0], house.deadline())
+        .file(SERVICE, &card.files[0], fixture.deadline())
         .await;
     assert_eq!(file.expect("it is there"), vec![7; 1_200_000]);
     let wanted = Wanted {
         limit: 10,
         ..Wanted::default()
     };
-    let found = house
+    let found = fixture
         .right
-        .list(SERVICE, &wanted, house.deadline())
+        .list(SERVICE, &wanted, fixture.deadline())
         .await
         .expect("a list");
     assert_eq!((found.total, found.cards[0].id), (1, id));
-    house
+    fixture
         .right
-        .delete(SERVICE, id, house.deadline())
+        .delete(SERVICE, id, fixture.deadline())
         .await
         .expect("deleted");
-    let gone = house.left.card(SERVICE, id, house.deadline()).await;
+    let gone = fixture.left.card(SERVICE, id, fixture.deadline()).await;
     assert_eq!(gone.expect_err("it is gone"), TaskError::Missing);
-    assert_eq!(house.steered.began.load(Ordering::SeqCst), 1);
+    assert_eq!(fixture.steered.began.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
 async fn another_goes_on_from_what_was_saved_when_the_first_has_left() {
-    let house = house().await;
-    let id = house.create("work", false).await;
-    house.until_began(1).await;
-    let first = house.runner(id).await;
+    let fixture = fixture().await;
+    let id = fixture.create("work", false).await;
+    fixture.until_began(1).await;
+    let first = fixture.runner(id).await;
     let leaver = if first == "left" {
-        &house.left
+        &fixture.left
     } else {
-        &house.right
+        &fixture.right
     };
-    leaver.leave(house.deadline()).await;
-    house.until_began(2).await;
-    assert_ne!(house.runner(id).await, first);
-    house.steered.may_end.add_permits(1);
-    let card = house.until(id, |card| card.status.has_ended()).await;
+    leaver.leave(fixture.deadline()).await;
+    fixture.until_began(2).await;
+    assert_ne!(fixture.runner(id).await, first);
+    fixture.steered.may_end.add_permits(1);
+    let card = fixture.until(id, |card| card.status.has_ended()).await;
     assert_eq!(card.result, json!({ "steps": 2 }));
     assert_eq!(card.deaths, 0, "who leaves in good order is not dead");
 }
 
 #[tokio::test]
 async fn a_killed_runner_loses_its_tasks_and_what_may_not_repeat_fails_honestly() {
-    let house = house().await;
+    let fixture = fixture().await;
     let (again, once) = (
-        house.create("work", false).await,
-        house.create("work", true).await,
+        fixture.create("work", false).await,
+        fixture.create("work", true).await,
     );
-    house.until_began(2).await;
+    fixture.until_began(2).await;
     for name in ["left", "right"] {
-        let tree = house.node.tree().into_iter();
+        let tree = fixture.node.tree().into_iter();
         let mut paths = tree.map(|actor| actor.path);
         let path = paths.find(|path| path.ends_with(name));
-        assert!(house.node.kill(&path.expect("it has an actor")));
+        assert!(fixture.node.kill(&path.expect("it has an actor")));
     }
-    house.until_began(3).await;
-    house.steered.may_end.add_permits(1);
-    let card = house.until(again, |card| card.status.has_ended()).await;
+    fixture.until_began(3).await;
+    fixture.steered.may_end.add_permits(1);
+    let card = fixture.until(again, |card| card.status.has_ended()).await;
     assert_eq!(card.status, Status::Completed);
     assert!(card.deaths >= 1, "{card:?}");
-    let card = house.until(once, |card| card.status.has_ended()).await;
+    let card = fixture.until(once, |card| card.status.has_ended()).await;
     assert_eq!(card.status, Status::Failed);
     assert_eq!(card.error.expect("it says why").code, "task_interrupted");
 }
 
 #[tokio::test]
 async fn a_task_rests_goes_on_and_can_be_cancelled() {
-    let house = house().await;
-    let id = house.create("work", false).await;
-    house.until_began(1).await;
-    let paused = house.right.pause(SERVICE, id, house.deadline()).await;
+    let fixture = fixture().await;
+    let id = fixture.create("work", false).await;
+    fixture.until_began(1).await;
+    let paused = fixture.right.pause(SERVICE, id, fixture.deadline()).await;
     assert_eq!(paused.expect("it can rest").status, Status::Paused);
     // Resumed or not yet at rest: either way it goes on from what it saved.
-    let resumed = house.left.resume(SERVICE, id, house.deadline()).await;
+    let resumed = fixture.left.resume(SERVICE, id, fixture.deadline()).await;
     assert!(!resumed.expect("it was paused").status.has_ended());
-    let cancelled = house.left.cancel(SERVICE, id, house.deadline()).await;
+    let cancelled = fixture.left.cancel(SERVICE, id, fixture.deadline()).await;
     assert_eq!(cancelled.expect("it was open").status, Status::Cancelled);
-    let twice = house.right.cancel(SERVICE, id, house.deadline()).await;
+    let twice = fixture.right.cancel(SERVICE, id, fixture.deadline()).await;
     assert_eq!(twice.expect_err("it is over"), TaskError::Over);
-    let (open, totals) = house
+    let (open, totals) = fixture
         .left
-        .totals(SERVICE, house.deadline())
+        .totals(SERVICE, fixture.deadline())
         .await
         .expect("totals");
     assert_eq!((open, totals.cancelled, totals.areas["legal"]), (0, 1, 1));
@@ -300,42 +300,42 @@ async fn a_task_rests_goes_on_and_can_be_cancelled() {
 
 #[tokio::test]
 async fn faults_and_panics_are_told_and_take_nothing_with_them() {
-    let house = house().await;
+    let fixture = fixture().await;
     for (input, code) in [("fail", "told_to_fail"), ("panic", "task_broke_off")] {
-        let id = house.create(input, false).await;
-        let card = house.until(id, |card| card.status.has_ended()).await;
+        let id = fixture.create(input, false).await;
+        let card = fixture.until(id, |card| card.status.has_ended()).await;
         let error = card.error.expect("it says why");
         assert_eq!((card.status, &*error.code), (Status::Failed, code));
         assert!(!error.hint.is_empty());
     }
-    let id = house.create("work", false).await;
-    house.steered.may_end.add_permits(1);
-    house
+    let id = fixture.create("work", false).await;
+    fixture.steered.may_end.add_permits(1);
+    fixture
         .until(id, |card| card.status == Status::Completed)
         .await;
 }
 
 #[tokio::test]
 async fn what_waits_for_somebody_else_takes_no_place_from_work() {
-    let house = house().await;
+    let fixture = fixture().await;
     let mut waiting = Vec::new();
     // More than both have places for.
     for _ in 0..3 * RUNNING_SERVICE_MAX {
-        waiting.push(house.create("later", false).await);
+        waiting.push(fixture.create("later", false).await);
     }
     let rests = |card: &Card| (card.attempt, card.status) == (1, Status::Queued);
     for id in &waiting {
-        house.until(*id, rests).await;
+        fixture.until(*id, rests).await;
     }
-    let id = house.create("twice", false).await;
-    house.steered.may_end.add_permits(1);
-    let card = house.until(id, |card| card.status.has_ended()).await;
+    let id = fixture.create("twice", false).await;
+    fixture.steered.may_end.add_permits(1);
+    let card = fixture.until(id, |card| card.status.has_ended()).await;
     assert_eq!(
         (card.status, card.attempt, card.deaths),
         (Status::Completed, 2, 0)
     );
     for id in waiting {
-        assert!(rests(&house.card(id).await), "its time has not come");
+        assert!(rests(&fixture.card(id).await), "its time has not come");
     }
 }
 
@@ -345,13 +345,13 @@ async fn an_end_that_nobody_takes_note_of_is_counted_once_and_keeps_no_place() {
     let counted = recorder.handle();
     // Everything here runs on this thread.
     let _recorded = metrics::set_default_local_recorder(&recorder);
-    let deaf = Arc::new(Deaf(AtomicU32::new(0)));
-    let listener: Arc<dyn Listener> = Arc::<Deaf>::clone(&deaf);
-    let house = house_with(Some(listener)).await;
-    house.create("fail", false).await;
+    let deaf = Arc::new(FailingListener(AtomicU32::new(0)));
+    let listener: Arc<dyn Listener> = Arc::<FailingListener>::clone(&deaf);
+    let fixture = fixture_with(Some(listener)).await;
+    fixture.create("fail", false).await;
     let gone = async {
         loop {
-            let totals = house.left.totals(SERVICE, house.deadline()).await;
+            let totals = fixture.left.totals(SERVICE, fixture.deadline()).await;
             let (open, totals) = totals.expect("totals");
             if open == 0 {
                 return totals;
@@ -373,9 +373,9 @@ async fn an_end_that_nobody_takes_note_of_is_counted_once_and_keeps_no_place() {
 
 #[tokio::test]
 async fn a_full_board_refuses_and_a_cleared_cache_ends_what_runs() {
-    let house = house().await;
+    let fixture = fixture().await;
     for _ in 0..OPEN_MAX {
-        house.create("work", false).await;
+        fixture.create("work", false).await;
     }
     let new = NewTask {
         kind: "steered",
@@ -385,19 +385,21 @@ async fn a_full_board_refuses_and_a_cleared_cache_ends_what_runs() {
         priority: 1,
         is_once: false,
     };
-    let refused = house.left.create(SERVICE, new, house.deadline()).await;
+    let refused = fixture.left.create(SERVICE, new, fixture.deadline()).await;
     assert_eq!(refused.expect_err("it is full"), TaskError::Full);
-    let cluster = &house.left.inner.records.cluster();
+    let cluster = &fixture.left.inner.records.cluster();
     cluster
-        .purge(SERVICE, house.deadline())
+        .purge(SERVICE, fixture.deadline())
         .await
         .expect("purged");
-    let (open, _) = house
+    let (open, _) = fixture
         .left
-        .totals(SERVICE, house.deadline())
+        .totals(SERVICE, fixture.deadline())
         .await
         .expect("totals");
     assert_eq!(open, 0);
-    let id = house.create("fail", false).await;
-    house.until(id, |card| card.status == Status::Failed).await;
+    let id = fixture.create("fail", false).await;
+    fixture
+        .until(id, |card| card.status == Status::Failed)
+        .await;
 }

@@ -12,17 +12,17 @@ use std::collections::BTreeMap;
 use ultrakv_actors::clock::Now;
 use ultrakv_cluster::Incarnation;
 
-use super::board::{Beat, Row};
+use super::board::{Heartbeat, Row};
 use super::id::TaskId;
 
 /// So many looks without a sign, and a life is taken for gone. With a look every two seconds a task is taken up 10 to 14 seconds after
 /// its node died; a node that only stumbled for less keeps it.
 pub(crate) const LOOKS_MAX: u32 = 5;
 
-/// What was seen of a life.
+/// The last observation of an incarnation's heartbeat.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
-    beat: Beat,
+struct Observation {
+    beat: Heartbeat,
     /// When it was last looked for.
     at: Now,
     /// Looks since it last beat.
@@ -33,7 +33,7 @@ struct Seen {
 #[derive(Debug)]
 pub(crate) struct Watch {
     period_ms: u64,
-    seen: Vec<Seen>,
+    seen: Vec<Observation>,
     /// Since when tasks wait, by their names and the attempts that gave them up.
     waits: BTreeMap<(TaskId, u32), Now>,
 }
@@ -49,7 +49,7 @@ impl Watch {
     }
 
     /// Notes the beats as they stand now. Lives without a beat are forgotten.
-    pub(crate) fn look(&mut self, now: Now, beats: &[Beat]) {
+    pub(crate) fn look(&mut self, now: Now, beats: &[Heartbeat]) {
         let before = std::mem::take(&mut self.seen);
         self.seen = beats
             .iter()
@@ -57,12 +57,12 @@ impl Watch {
                 let known = before.iter().find(|seen| seen.beat == *beat);
                 match known {
                     Some(seen) if now.since_ms(seen.at) < self.period_ms => *seen,
-                    Some(seen) => Seen {
+                    Some(seen) => Observation {
                         at: now,
                         silent: seen.silent.saturating_add(1),
                         ..*seen
                     },
-                    None => Seen {
+                    None => Observation {
                         beat: *beat,
                         at: now,
                         silent: 0,

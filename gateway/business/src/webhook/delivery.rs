@@ -39,18 +39,18 @@ pub(super) enum Recipient {
     Webhook(TaskId),
 }
 
-/// A message and whom it is for.
+/// A message and its recipient.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Order {
+pub(super) struct DeliveryOrder {
     #[serde(flatten)]
     pub(super) to: Recipient,
     /// JSON, sent byte for byte as it was signed.
     pub(super) body: String,
 }
 
-/// What came of a message so far: for whoever goes on with it, and for operators.
+/// The failed attempts at a delivery so far, saved for the next attempt and for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Tried {
+pub(super) struct RetryState {
     /// How often it was sent in vain.
     pub(super) attempts: u32,
     /// When it is sent again, in Unix milliseconds: for reports.
@@ -59,17 +59,17 @@ pub(super) struct Tried {
     pub(super) last_error: Option<String>,
 }
 
-/// Why a message was not taken.
-struct Refused {
+/// Why the receiver did not accept a message.
+struct DeliveryFailure {
     fault: Fault,
     may_retry: bool,
     /// How long the receiver asks to be left alone.
     pause: Duration,
 }
 
-/// Brings messages.
+/// Sends webhook messages.
 #[derive(Clone)]
-pub(super) struct Courier {
+pub(super) struct DeliveryWorker {
     outbound: Outbound,
     access: Access,
     registry: Registry,
@@ -77,7 +77,7 @@ pub(super) struct Courier {
     entropy: Entropy,
 }
 
-impl Tried {
+impl RetryState {
     /// As it was saved; nothing where another version wrote it.
     pub(super) fn read(saved: Option<&[u8]>) -> Self {
         let saved = saved.and_then(|saved| serde_json::from_slice(saved).ok());
@@ -85,7 +85,7 @@ impl Tried {
     }
 }
 
-impl Courier {
+impl DeliveryWorker {
     pub(super) fn new(
         (outbound, access): (Outbound, Access),
         registry: Registry,
@@ -101,7 +101,7 @@ impl Courier {
     }
 
     async fn bring(&self, job: &Job) -> Result<Done, Stop> {
-        let order: Order = job.order()?;
+        let order: DeliveryOrder = job.order()?;
         let refused = match self.send(&order, job).await {
             Ok(status) => {
                 let result = json!({ "status": status.as_u16() });
@@ -110,7 +110,7 @@ impl Courier {
             }
             Err(refused) => refused,
         };
-        let mut tried = Tried::read(job.saved.as_deref());
+        let mut tried = RetryState::read(job.saved.as_deref());
         tried.attempts += 1;
         tried.last_error = Some(refused.fault.detail.clone());
         let is_over = !refused.may_retry || tried.attempts >= ATTEMPTS_MAX;
@@ -127,7 +127,7 @@ impl Courier {
         })
     }
 
-    async fn send(&self, order: &Order, job: &Job) -> Result<StatusCode, Refused> {
+    async fn send(&self, order: &DeliveryOrder, job: &Job) -> Result<StatusCode, DeliveryFailure> {
         let (target, call) = match &order.to {
             Recipient::Target(name) => {
                 let target = self.outbound.target(name).map_err(unsent)?;
@@ -147,7 +147,7 @@ impl Courier {
         }
         let detail = format!("`{}` answered {status}", target.name());
         let hint = "see the log of the server that was told; it has to answer 2xx";
-        Err(Refused {
+        Err(DeliveryFailure {
             fault: Fault::new("webhook_refused", detail, hint),
             may_retry: is_passing(status),
             pause: reply.retry_after().unwrap_or_default(),
@@ -157,7 +157,11 @@ impl Courier {
     /// The server of a registered webhook, and a call of its URL. Both are looked up for each attempt, so that nothing more is told to a webhook
     /// that was removed, or whose maker's proof is good no longer, nor to a server that is no longer configured. It has a circuit of its own, so
     /// that no caller's URL can close the server to the operator's messages.
-    async fn registered(&self, service: &str, id: TaskId) -> Result<(Target, Call), Refused> {
+    async fn registered(
+        &self,
+        service: &str,
+        id: TaskId,
+    ) -> Result<(Target, Call), DeliveryFailure> {
         let by = self.clock.deadline(TAKEN_WITHIN);
         let all = self.registry.of(service, by).await.map_err(unread)?;
         let found = all.into_iter().find(|registered| registered.id == id);
@@ -166,7 +170,7 @@ impl Courier {
             .and_then(|found| Secrets::of_caller(&found.secret));
         let (Some(found), Some(secrets)) = (found, secrets) else {
             let hint = "register it again to be told of what happens from then on";
-            return Err(Refused {
+            return Err(DeliveryFailure {
                 fault: Fault::new("webhook_removed", "the webhook was removed", hint),
                 may_retry: false,
                 pause: Duration::ZERO,
@@ -194,14 +198,14 @@ fn pause(attempts: u32, entropy: &Entropy) -> Duration {
     Duration::from_millis(whole / 2 + chance % (whole / 2 + 1))
 }
 
-impl Work for Courier {
+impl Work for DeliveryWorker {
     fn kind(&self) -> &'static str {
         DELIVERY
     }
 
     fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
-        let courier = self.clone();
-        async move { courier.bring(&job).await }.boxed()
+        let worker = self.clone();
+        async move { worker.bring(&job).await }.boxed()
     }
 }
 
@@ -210,14 +214,14 @@ fn is_passing(status: StatusCode) -> bool {
     status.is_server_error() || matches!(status.as_u16(), 401 | 403 | 404 | 408 | 409 | 425 | 429)
 }
 
-fn unsent(error: OutboundError) -> Refused {
+fn unsent(error: OutboundError) -> DeliveryFailure {
     let may_retry = !matches!(
         error,
         OutboundError::UnknownTarget { .. }
             | OutboundError::NotConfigured
             | OutboundError::Outside { .. }
     );
-    Refused {
+    DeliveryFailure {
         fault: Fault::new(error.code(), error.to_string(), error.hint()),
         may_retry,
         pause: Duration::ZERO,
@@ -225,13 +229,13 @@ fn unsent(error: OutboundError) -> Refused {
 }
 
 /// Whoever registered the webhook could not do so now.
-fn disowned(problem: &Problem) -> Refused {
+fn disowned(problem: &Problem) -> DeliveryFailure {
     let detail = format!(
         "who registered the webhook is refused: {}",
         problem.detail()
     );
     let hint = "remove it, or register it again with a proof that is good";
-    Refused {
+    DeliveryFailure {
         fault: Fault::new(problem.code(), detail, hint),
         // Nobody can say whether the proof is good.
         may_retry: problem.status().is_server_error(),
@@ -240,8 +244,8 @@ fn disowned(problem: &Problem) -> Refused {
 }
 
 /// The cluster does not say now who is to be told.
-fn unread(error: TaskError) -> Refused {
-    Refused {
+fn unread(error: TaskError) -> DeliveryFailure {
+    DeliveryFailure {
         fault: Fault::new(error.code(), error.to_string(), error.hint()),
         may_retry: true,
         pause: Duration::ZERO,
@@ -276,7 +280,7 @@ mod tests {
     #[test]
     fn an_order_names_one_recipient_and_is_read_as_it_was_written() {
         let check = |written: &str, is_registered: bool| {
-            let order: Order = serde_json::from_str(written).expect("an order");
+            let order: DeliveryOrder = serde_json::from_str(written).expect("an order");
             assert_eq!(matches!(order.to, Recipient::Webhook(_)), is_registered);
             assert_eq!(serde_json::to_string(&order).expect("plain data"), written);
         };
@@ -301,14 +305,17 @@ mod tests {
 
     #[test]
     fn what_another_version_saved_is_no_reason_to_fail() {
-        assert_eq!(Tried::read(None), Tried::default());
-        assert_eq!(Tried::read(Some(b"{\"sent\": 3}")), Tried::default());
-        let tried = Tried {
+        assert_eq!(RetryState::read(None), RetryState::default());
+        assert_eq!(
+            RetryState::read(Some(b"{\"sent\": 3}")),
+            RetryState::default()
+        );
+        let tried = RetryState {
             attempts: 3,
             next_ms: Some(7),
             last_error: Some("`hooks` answered 500".to_owned()),
         };
         let saved = serde_json::to_vec(&tried).expect("plain data");
-        assert_eq!(Tried::read(Some(&saved)), tried);
+        assert_eq!(RetryState::read(Some(&saved)), tried);
     }
 }

@@ -13,7 +13,7 @@ use ultrakv_gateway_core::auth::Proof;
 use utoipa::ToSchema;
 
 use super::STORE;
-use crate::task::{Place, Records, Status, TaskError, TaskId, Turn};
+use crate::task::{Decision, RecordRef, Records, Status, TaskError, TaskId};
 
 /// Most webhooks that one service's tasks are told to: each end costs a few writes for each.
 pub(super) const REGISTERED_MAX: usize = 8;
@@ -93,13 +93,13 @@ impl Registry {
         let add = |found: Option<Vec<Registered>>| {
             let mut all = found.unwrap_or_default();
             if all.iter().any(|known| known.id == new.id) {
-                return Turn::Leave(true);
+                return Decision::Leave(true);
             }
             if all.len() >= REGISTERED_MAX {
-                return Turn::Leave(false);
+                return Decision::Leave(false);
             }
             all.push(new.clone());
-            Turn::Write(all, true)
+            Decision::Write(all, true)
         };
         self.records.change(place(service), deadline, add).await
     }
@@ -118,17 +118,17 @@ impl Registry {
             all.retain(|known| known.id != id || owner.is_some_and(|owner| known.owner != owner));
             if all.len() < before {
                 was_there = true;
-                return Turn::Write(all, true);
+                return Decision::Write(all, true);
             }
             // Asked again: nobody heard whether this very call had taken it out.
-            Turn::Leave(was_there)
+            Decision::Leave(was_there)
         };
         self.records.change(place(service), deadline, remove).await
     }
 }
 
-const fn place(service: &str) -> Place<'_> {
-    Place {
+const fn place(service: &str) -> RecordRef<'_> {
+    RecordRef {
         service,
         name: "registered",
         ttl_ms: None,

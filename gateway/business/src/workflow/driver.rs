@@ -19,7 +19,7 @@ use ultrakv_gateway_core::auth::Payer;
 use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
 
 use super::outbound::Refused;
-use super::step::{Around, Steps, may_repeat};
+use super::step::{StepContext, Steps, may_repeat};
 use crate::task::{Done, Fault, Job, Stop, TaskError, Work};
 
 /// The kind of these tasks.
@@ -99,7 +99,7 @@ type Finished = (u64, Result<Value, Refused>);
 struct Driver {
     job: Job,
     steps: Steps,
-    around: Around,
+    around: StepContext,
     run: Run,
     /// What begins it, or has it go on.
     first: Vec<Event>,
@@ -134,7 +134,7 @@ impl Driver {
             }
         };
         Ok(Self {
-            around: Around {
+            around: StepContext {
                 service: job.service.clone(),
                 task: job.card.id,
                 runs: 0,
@@ -231,7 +231,7 @@ impl Driver {
 
     fn begin(&mut self, start: Start) {
         let runs = self.run.records().get(&start.step);
-        let around = Around {
+        let around = StepContext {
             runs: runs.map_or(0, |record| record.runs),
             ..self.around.clone()
         };

@@ -29,7 +29,7 @@ pub struct Steps {
 
 /// What all steps of a run have in common.
 #[derive(Clone)]
-pub(super) struct Around {
+pub(super) struct StepContext {
     pub(super) service: String,
     pub(super) task: TaskId,
     /// How often the step began, retries not counted.
@@ -80,7 +80,7 @@ impl Steps {
     /// Makes one attempt at a step.
     pub(super) async fn perform(
         &self,
-        around: &Around,
+        around: &StepContext,
         start: &Start,
         deadline: Deadline,
     ) -> Result<Value, Refused> {
@@ -98,7 +98,7 @@ impl Steps {
 
     async fn task(
         &self,
-        around: &Around,
+        around: &StepContext,
         start: &Start,
         deadline: Deadline,
     ) -> Result<Value, Refused> {
@@ -128,7 +128,7 @@ impl Steps {
 
     async fn document(
         &self,
-        around: &Around,
+        around: &StepContext,
         start: &Start,
         deadline: Deadline,
     ) -> Result<Value, Refused> {
@@ -216,7 +216,7 @@ pub(super) fn may_repeat(step: &StepSource) -> bool {
     }
 }
 
-fn errand(around: &Around, start: &Start, deadline: Deadline) -> Errand {
+fn errand(around: &StepContext, start: &Start, deadline: Deadline) -> Errand {
     Errand {
         service: around.service.clone(),
         parameters: start.parameters.clone(),

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_services::workflow::Definition;
 
-use crate::task::{Place, TaskError, TaskId, Tasks, Turn};
+use crate::task::{Decision, RecordRef, TaskError, TaskId, Tasks};
 
 /// Most workflows that a service keeps.
 pub const WORKFLOWS_MAX: usize = 200;
@@ -61,21 +61,21 @@ impl Shelf {
             place(service, &name),
             deadline,
             |found: Option<Kept>| match found {
-                None => Turn::Write(kept.clone(), ()),
-                Some(_) => Turn::Leave(()),
+                None => Decision::Write(kept.clone(), ()),
+                Some(_) => Decision::Leave(()),
             },
         );
         put.await?;
         let listed = records.change(index(service), deadline, |found: Option<Vec<TaskId>>| {
             let mut ids = found.unwrap_or_default();
             if ids.contains(&kept.id) {
-                return Turn::Leave(true);
+                return Decision::Leave(true);
             }
             if ids.len() >= WORKFLOWS_MAX {
-                return Turn::Leave(false);
+                return Decision::Leave(false);
             }
             ids.push(kept.id);
-            Turn::Write(ids, true)
+            Decision::Write(ids, true)
         });
         if listed.await? {
             return Ok(kept);
@@ -136,13 +136,13 @@ impl Shelf {
                 place(service, &name),
                 deadline,
                 |found: Option<Kept>| match found {
-                    Some(kept) if kept.last_run == Some(run) => Turn::Leave(true),
+                    Some(kept) if kept.last_run == Some(run) => Decision::Leave(true),
                     Some(mut kept) => {
                         kept.runs += 1;
                         kept.last_run = Some(run);
-                        Turn::Write(kept, true)
+                        Decision::Write(kept, true)
                     }
-                    None => Turn::Leave(false),
+                    None => Decision::Leave(false),
                 },
             );
         if noted.await? {
@@ -167,7 +167,7 @@ impl Shelf {
         let taken = records.change(index(service), deadline, |found: Option<Vec<TaskId>>| {
             let mut ids = found.unwrap_or_default();
             ids.retain(|known| *known != id);
-            Turn::Write(ids, ())
+            Decision::Write(ids, ())
         });
         taken.await?;
         records.delete(place(service, &name(id)), deadline).await?;
@@ -179,14 +179,14 @@ fn name(id: TaskId) -> String {
     format!("workflow/{id}")
 }
 
-const fn place<'a>(service: &'a str, name: &'a str) -> Place<'a> {
-    Place {
+const fn place<'a>(service: &'a str, name: &'a str) -> RecordRef<'a> {
+    RecordRef {
         service,
         name,
         ttl_ms: None,
     }
 }
 
-const fn index(service: &str) -> Place<'_> {
+const fn index(service: &str) -> RecordRef<'_> {
     place(service, "workflows")
 }

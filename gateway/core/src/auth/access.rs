@@ -17,7 +17,7 @@ use super::credential::{single, token, unauthorized};
 use super::jwt::{self, Jwt};
 use super::proof::Proof;
 use super::registry::Registry;
-use super::signature::{self, Shown, Signers};
+use super::signature::{self, SignatureFields, Signers};
 use super::tokens::{self, Tokens};
 use super::tries::{Attempt, Tries};
 use super::users::Users;
@@ -26,9 +26,9 @@ use crate::audit::Audit;
 use crate::followed::Followed;
 use crate::problem::Problem;
 
-/// Everything that callers may prove themselves by.
+/// The sources against which credentials are verified.
 #[derive(Debug, Default)]
-pub(crate) struct Proofs {
+pub(crate) struct CredentialSources {
     /// The node's own token file.
     pub(crate) tokens: Option<Arc<Followed<Tokens>>>,
     /// Who may sign in.
@@ -44,7 +44,7 @@ pub(crate) struct Proofs {
 pub struct Access {
     services: Arc<BTreeSet<String>>,
     /// None: nothing is configured that could prove anything, and every door is on loopback.
-    proofs: Option<Arc<Proofs>>,
+    proofs: Option<Arc<CredentialSources>>,
     /// None before the cluster is up, when no door is open yet.
     registry: Option<Arc<dyn Registry>>,
     /// Where requests come from, at doors for callers and at the operators'.
@@ -76,7 +76,7 @@ pub struct Asked<'r> {
 
 impl Access {
     /// Access by these proofs, or without any.
-    pub(crate) fn new(services: BTreeSet<String>, proofs: Option<Proofs>) -> Self {
+    pub(crate) fn new(services: BTreeSet<String>, proofs: Option<CredentialSources>) -> Self {
         Self {
             services: Arc::new(services),
             proofs: proofs.map(Arc::new),
@@ -91,9 +91,9 @@ impl Access {
     /// Access by the tokens of a file, or without any.
     #[cfg(test)]
     pub(crate) fn by_tokens(services: BTreeSet<String>, tokens: Option<Tokens>) -> Self {
-        let proofs = tokens.map(|tokens| Proofs {
+        let proofs = tokens.map(|tokens| CredentialSources {
             tokens: Some(Followed::fixed(tokens)),
-            ..Proofs::default()
+            ..CredentialSources::default()
         });
         Self::new(services, proofs)
     }
@@ -182,7 +182,7 @@ impl Access {
     }
 
     /// What callers may prove themselves by; none where they need not.
-    pub(crate) fn proofs(&self) -> Option<&Proofs> {
+    pub(crate) fn proofs(&self) -> Option<&CredentialSources> {
         self.proofs.as_deref()
     }
 
@@ -242,7 +242,7 @@ impl Access {
         asked: Asked<'_>,
         (method, uri): (&Method, &Uri),
     ) -> Result<(Caller, [u8; 32]), Problem> {
-        let shown = Shown::read(asked.headers)?;
+        let shown = SignatureFields::read(asked.headers)?;
         let attempt = Attempt::signature(asked.address, shown.name);
         self.check(&attempt)?;
         let signer = self.signed_by(door, asked, (method, uri), &shown).await;
@@ -255,7 +255,7 @@ impl Access {
         door: Door,
         asked: Asked<'_>,
         (method, uri): (&Method, &Uri),
-        shown: &Shown<'_>,
+        shown: &SignatureFields<'_>,
     ) -> Result<Caller, Problem> {
         let signers = self.proofs().and_then(|proofs| proofs.signers.as_ref());
         let (Some(signers), Some(registry)) = (signers, &self.registry) else {
@@ -317,7 +317,7 @@ impl Access {
 
     fn grant(
         &self,
-        proofs: &Proofs,
+        proofs: &CredentialSources,
         token: Option<&str>,
         address: IpAddr,
     ) -> Result<Grant, Problem> {
@@ -347,7 +347,7 @@ impl Access {
     }
 
     /// What a token is worth.
-    fn worth(&self, proofs: &Proofs, token: &str) -> Result<Grant, Problem> {
+    fn worth(&self, proofs: &CredentialSources, token: &str) -> Result<Grant, Problem> {
         let digest = tokens::digest(token);
         match in_file(proofs, &digest) {
             Some(grant) => Ok(grant),
@@ -357,7 +357,11 @@ impl Access {
     }
 
     /// What the token of that digest is worth now, of the token file or of the cluster.
-    pub(super) fn listed(&self, proofs: &Proofs, digest: [u8; 32]) -> Result<Grant, Problem> {
+    pub(super) fn listed(
+        &self,
+        proofs: &CredentialSources,
+        digest: [u8; 32],
+    ) -> Result<Grant, Problem> {
         in_file(proofs, &digest).map_or_else(|| self.in_cluster(digest), Ok)
     }
 
@@ -398,7 +402,7 @@ impl Access {
 
 impl Access {
     /// What a signed token is worth: one of ours, from signing in, or another house's.
-    fn signed(&self, proofs: &Proofs, token: &str) -> Result<Grant, Problem> {
+    fn signed(&self, proofs: &CredentialSources, token: &str) -> Result<Grant, Problem> {
         if session::is_one(token) {
             let key = self.key(session::KEY);
             let users = proofs.users.as_ref().map(|users| users.now());
@@ -439,7 +443,7 @@ impl fmt::Debug for Access {
 }
 
 /// What a token of the token file is worth; nothing where the file has none of that digest.
-fn in_file(proofs: &Proofs, digest: &[u8; 32]) -> Option<Grant> {
+fn in_file(proofs: &CredentialSources, digest: &[u8; 32]) -> Option<Grant> {
     let file = proofs.tokens.as_ref()?.now();
     let (name, scopes) = file.find(digest)?;
     Some(Grant {

@@ -39,12 +39,12 @@ pub struct Desk {
     clock: Clock,
     turns: Arc<Semaphore>,
     places: Arc<Semaphore>,
-    wrong: Arc<Mutex<BTreeMap<Identity, Wrong>>>,
+    wrong: Arc<Mutex<BTreeMap<Identity, FailedLogins>>>,
 }
 
-/// Wrong passwords from one place.
+/// Failed logins from one address.
 #[derive(Debug, Clone, Copy)]
-struct Wrong {
+struct FailedLogins {
     count: u32,
     until: Deadline,
 }
@@ -140,7 +140,7 @@ impl Desk {
         let known = wrong.get(from).copied();
         let known = known.filter(|known| !self.clock.remaining(known.until).is_zero());
         let count = known.map_or(0, |known| known.count).saturating_add(1);
-        wrong.insert(from.clone(), Wrong { count, until });
+        wrong.insert(from.clone(), FailedLogins { count, until });
     }
 }
 

@@ -12,7 +12,7 @@ use super::jwt::{Jwt, KeysError};
 use super::signature::{SignerFileError, Signers};
 use super::tokens::{self, TokenFileError, Tokens};
 use super::users::{UserFileError, Users};
-use super::{Access, Proofs};
+use super::{Access, CredentialSources};
 use crate::followed::Followed;
 
 /// Why nobody can tell who may come in.
@@ -67,7 +67,7 @@ impl Access {
         if !auth.asks_proof() {
             return Ok(Self::new(services, None));
         }
-        let proofs = Proofs {
+        let proofs = CredentialSources {
             tokens: follow("auth.token_file", auth.token_file.as_ref(), {
                 let services = services.clone();
                 move |path| Tokens::read(path, &services)

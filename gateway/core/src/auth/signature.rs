@@ -149,7 +149,7 @@ impl Signer {
     }
 
     /// Whether the secret signed exactly this request. Takes the same time wherever a wrong signature differs.
-    pub(super) fn signed(&self, method: &Method, uri: &Uri, shown: &Shown<'_>) -> bool {
+    pub(super) fn signed(&self, method: &Method, uri: &Uri, shown: &SignatureFields<'_>) -> bool {
         let said = shown.said(method, uri);
         hmac::verify(&self.key, said.as_bytes(), &shown.signature).is_ok()
     }
@@ -161,8 +161,8 @@ impl fmt::Debug for Signers {
     }
 }
 
-/// What a signed request shows.
-pub(super) struct Shown<'h> {
+/// The signature fields of a request.
+pub(super) struct SignatureFields<'h> {
     pub(super) name: &'h str,
     pub(super) time_seconds: u64,
     pub(super) nonce: &'h str,
@@ -177,7 +177,7 @@ pub(crate) fn is_one(headers: &HeaderMap) -> bool {
     headers.contains_key(SIGNATURE)
 }
 
-impl<'h> Shown<'h> {
+impl<'h> SignatureFields<'h> {
     /// Reads the headers of a signed request.
     ///
     /// # Errors
@@ -260,16 +260,16 @@ pub(super) fn refused() -> Problem {
     .hint("sign exactly what is sent; see docs/security.md")
 }
 
-/// A body that is not what was signed.
+/// The body does not match the signed digest.
 #[derive(Debug, Error)]
 #[error("the body does not match the signed digest")]
-struct Forged;
+struct DigestMismatch;
 
 /// Whether a body could not be read because it is not what was signed.
 pub(crate) fn is_forged(error: &axum::Error) -> bool {
     let mut cause: Option<&dyn std::error::Error> = Some(error);
     while let Some(error) = cause {
-        if error.is::<Forged>() {
+        if error.is::<DigestMismatch>() {
             return true;
         }
         cause = error.source();
@@ -318,7 +318,7 @@ impl HttpBody for SignedBody {
         // With the last piece and not after it: whoever knows that it is the last does not ask again.
         let is_over = matches!(polled, Poll::Ready(None)) || self.body.is_end_stream();
         if polled.is_ready() && is_over && !self.is_checked && !self.is_right() {
-            return Poll::Ready(Some(Err(axum::Error::new(Forged))));
+            return Poll::Ready(Some(Err(axum::Error::new(DigestMismatch))));
         }
         polled
     }

@@ -40,8 +40,8 @@ const HELD_BACK: &str = "ultrakv_proofs_held_back_total";
 pub struct Tries {
     clock: Clock,
     rate: Rate,
-    addresses: Mutex<Crowd<Debt>>,
-    proofs: Mutex<Crowd<Known>>,
+    addresses: Mutex<Crowd<FailureBucket>>,
+    proofs: Mutex<Crowd<CredentialHistory>>,
 }
 
 /// A proof that somebody shows, as it is counted.
@@ -53,29 +53,29 @@ pub(super) struct Attempt {
     has_name: bool,
 }
 
-/// Failures that are not forgiven yet, as the instant at which they all are: each takes its part of the window.
+/// A leaky bucket of failures, stored as the instant at which it is empty. Each failure adds its share of the window.
 #[derive(Clone, Copy, Default)]
-struct Debt {
+struct FailureBucket {
     until_us: u64,
 }
 
-/// What is known of a proof at one address.
+/// Recent results for one credential at one address.
 #[derive(Clone, Copy, Default)]
-struct Known {
-    failures: Debt,
+struct CredentialHistory {
+    failures: FailureBucket,
     /// Until when another failure of it is no new guess.
     wrong_until: Now,
     /// Until when it counts as good.
     good_until: Now,
 }
 
-impl Record for Debt {
+impl Record for FailureBucket {
     fn over_at(&self) -> Now {
         Now(self.until_us.div_ceil(1_000))
     }
 }
 
-impl Record for Known {
+impl Record for CredentialHistory {
     fn over_at(&self) -> Now {
         self.wrong_until.max(self.good_until)
     }
@@ -171,7 +171,7 @@ impl Tries {
     }
 }
 
-impl Debt {
+impl FailureBucket {
     /// One more failure.
     fn add(&mut self, rate: Rate, now: Now) {
         let now_us = now.0.saturating_mul(1_000);

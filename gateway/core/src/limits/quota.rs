@@ -43,7 +43,7 @@ pub fn buckets(caller: &Caller, measure: Measure) -> Vec<Bucket> {
 /// Has a request answered, and takes what both weigh out of its caller's quotas. Who has nothing left is refused.
 pub(crate) async fn weigh(counting: &Arc<dyn Counting>, request: Request, next: Next) -> Response {
     let tab = match request.extensions().get::<Caller>() {
-        Some(caller) => Tab::open(counting, caller).await,
+        Some(caller) => ByteMeter::open(counting, caller).await,
         None => Ok(None),
     };
     let tab = match tab {
@@ -54,7 +54,7 @@ pub(crate) async fn weigh(counting: &Arc<dyn Counting>, request: Request, next: 
             return problem.into_response();
         }
     };
-    let weighed = |body, tab| Body::new(WeighedBody { body, tab });
+    let weighed = |body, tab| Body::new(MeteredBody { body, tab });
     let request = request.map(|body| weighed(body, Arc::clone(&tab)));
     next.run(request).await.map(|body| weighed(body, tab))
 }
@@ -68,14 +68,14 @@ fn used_up(wait: Duration) -> Problem {
         .retry_after(u32::try_from(seconds).unwrap_or(u32::MAX).max(1))
 }
 
-/// What one request and its answer weigh so far. It is paid when the last of both is gone.
-pub(crate) struct Tab {
+/// The bytes of one request and its response so far. They are charged when both are dropped.
+pub(crate) struct ByteMeter {
     counting: Arc<dyn Counting>,
     buckets: Vec<Bucket>,
     bytes: AtomicU64,
 }
 
-impl Tab {
+impl ByteMeter {
     /// Starts counting for a caller that has byte quotas; 429 if one of them is used up.
     pub(crate) async fn open(
         counting: &Arc<dyn Counting>,
@@ -100,7 +100,7 @@ impl Tab {
     }
 }
 
-impl Drop for Tab {
+impl Drop for ByteMeter {
     fn drop(&mut self) {
         let used = self.bytes.load(Ordering::Relaxed).div_ceil(KIB);
         let used = u32::try_from(used).unwrap_or(u32::MAX);
@@ -124,12 +124,12 @@ impl Drop for Tab {
 }
 
 /// A body whose bytes are counted as they pass.
-struct WeighedBody {
+struct MeteredBody {
     body: Body,
-    tab: Arc<Tab>,
+    tab: Arc<ByteMeter>,
 }
 
-impl HttpBody for WeighedBody {
+impl HttpBody for MeteredBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use ultrakv_cluster::{Allowance, ClientKey, ClusterHandle};
 use ultrakv_config::{Rate, Settings};
 
-use super::quota::{Bucket, Tab, buckets, weigh};
+use super::quota::{Bucket, ByteMeter, buckets, weigh};
 use crate::auth::{Caller, Door, Measure};
 use crate::problem::Problem;
 
@@ -164,7 +164,7 @@ impl RateGate {
     }
 
     /// Counts a request for blocks that did not come by HTTP, and starts counting its bytes if the caller has a quota of them.
-    pub(crate) async fn count_blocks(&self, caller: &Caller) -> Result<Option<Tab>, Problem> {
+    pub(crate) async fn count_blocks(&self, caller: &Caller) -> Result<Option<ByteMeter>, Problem> {
         let Some(claim) = self.claim(caller, BLOCK_ROUTES) else {
             return Ok(None);
         };
@@ -172,7 +172,7 @@ impl RateGate {
         if !allowance.is_granted {
             return Err(beyond(rate, allowance));
         }
-        Tab::open(&self.counting, caller).await
+        ByteMeter::open(&self.counting, caller).await
     }
 
     /// The same rates at another door.

@@ -47,13 +47,13 @@ const CLOSED_V6: [Ipv6Net; 3] = [v6(0x2001, 0, 23), v6(0x2001, 0x0db8, 32), v6(0
 const SIX_TO_FOUR: Ipv6Net = v6(0x2002, 0, 16);
 const TRANSLATED: Ipv6Net = v6(0x0064, 0xff9b, 96);
 
-/// Where one target may lie.
+/// The addresses that one target may resolve to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Reach {
+pub(super) struct AllowedNetworks {
     listed: Vec<IpNet>,
 }
 
-impl Reach {
+impl AllowedNetworks {
     /// Public addresses, the listed networks, and what the operator has written into the target's own URL.
     pub(super) fn new(url: &Url, networks: &[IpNet]) -> Self {
         let mut listed = networks.to_vec();
@@ -105,9 +105,9 @@ fn from_groups(high: u16, low: u16) -> Ipv4Addr {
 mod tests {
     use super::*;
 
-    fn reach(url: &str, networks: &[&str]) -> Reach {
+    fn reach(url: &str, networks: &[&str]) -> AllowedNetworks {
         let networks: Vec<IpNet> = networks.iter().map(|it| it.parse().unwrap()).collect();
-        Reach::new(&url.parse().unwrap(), &networks)
+        AllowedNetworks::new(&url.parse().unwrap(), &networks)
     }
 
     #[test]

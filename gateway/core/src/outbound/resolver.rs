@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
-use super::address::Reach;
+use super::address::AllowedNetworks;
 
 /// A target's own resolver.
 #[derive(Debug, Clone)]
 pub(super) struct Resolver {
-    pub(super) reach: Arc<Reach>,
+    pub(super) reach: Arc<AllowedNetworks>,
 }
 
 /// The name stands for addresses only that the target may not lie at.
@@ -58,7 +58,7 @@ mod tests {
     fn of_several_addresses_only_allowed_ones_are_connected_to() {
         let url = "http://rebinding.example".parse().unwrap();
         let resolver = Resolver {
-            reach: Arc::new(Reach::new(&url, &[])),
+            reach: Arc::new(AllowedNetworks::new(&url, &[])),
         };
         let address = |text: &str| -> SocketAddr { text.parse().unwrap() };
         let (good, bad) = (address("1.1.1.1:0"), address("127.0.0.1:0"));

@@ -19,7 +19,7 @@ use ultrakv_config::TargetSettings;
 use url::Url;
 use utoipa::ToSchema;
 
-use super::address::Reach;
+use super::address::AllowedNetworks;
 use super::breaker::{Breaker, Breakers, Circuit};
 use super::call::{Body, Call, Reply};
 use super::error::{OutboundError, TargetError};
@@ -112,13 +112,13 @@ impl Target {
             target: name.to_owned(),
             reason: "it has no url".to_owned(),
         })?;
-        let reach = Reach::new(&url, &settings.networks);
+        let reach = AllowedNetworks::new(&url, &settings.networks);
         Self::within_reach(name, (url, reach), settings, around)
     }
 
     pub(super) fn within_reach(
         name: &str,
-        (url, reach): (Url, Reach),
+        (url, reach): (Url, AllowedNetworks),
         settings: &TargetSettings,
         (clock, entropy): (Clock, Entropy),
     ) -> Result<Self, TargetError> {

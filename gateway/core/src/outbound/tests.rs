@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use ultrakv_config::TargetSettings;
 
-use super::address::Reach;
+use super::address::AllowedNetworks;
 use super::*;
 
 /// Longer than anything here takes.
@@ -133,7 +133,7 @@ async fn a_name_that_stands_for_this_machine_is_refused_unless_it_is_listed() {
     url.set_host(Some("localhost")).unwrap();
     let clock = Clock::machine();
     // As a public name would be whose name server answers 127.0.0.1.
-    let reach = Reach::new(&"http://rebinding.example".parse().unwrap(), &[]);
+    let reach = AllowedNetworks::new(&"http://rebinding.example".parse().unwrap(), &[]);
     let around = (clock.clone(), Entropy::seeded(1));
     let elsewhere =
         Target::within_reach("peer", (url.clone(), reach), &settings(&url), around).unwrap();

@@ -151,17 +151,17 @@ async fn speak(
         // How a connection ended is the client's affair: a reset is as good an ending as any.
         _ = connection.as_mut() => return,
         () = plan.draining.cancelled() => match activity.phase() {
-            Phase::New => Ending::Drop,
-            Phase::Idle => Ending::Close,
-            Phase::Busy(_) => Ending::Drain,
+            Phase::New => CloseReason::Drop,
+            Phase::Idle => CloseReason::Close,
+            Phase::Busy(_) => CloseReason::Drain,
         },
         ending = time_up(&activity, &plan.clock, head_by) => ending,
     };
     let linger = match ending {
-        Ending::Drop => return,
-        Ending::Close => LINGER,
+        CloseReason::Drop => return,
+        CloseReason::Close => LINGER,
         // The door's own deadline ends this wait.
-        Ending::Drain => Duration::MAX,
+        CloseReason::Drain => Duration::MAX,
     };
     connection.as_mut().graceful_shutdown();
     tokio::select! {
@@ -172,8 +172,8 @@ async fn speak(
     }
 }
 
-/// Why a connection is ended by us.
-pub(super) enum Ending {
+/// Why the server closes a connection.
+pub(super) enum CloseReason {
     /// Nothing is lost by closing it now.
     Drop,
     /// It was idle for too long; what is still in its buffers may leave.
@@ -183,13 +183,13 @@ pub(super) enum Ending {
 }
 
 /// Waits until the connection has used up its time.
-pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadline) -> Ending {
+pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadline) -> CloseReason {
     loop {
         let (left, ending) = match activity.phase() {
-            Phase::New => (clock.remaining(head_by), Ending::Drop),
-            Phase::Idle if activity.is_kept() => (Duration::MAX, Ending::Close),
-            Phase::Idle => (KEEP_ALIVE, Ending::Close),
-            Phase::Busy(deadline) => (clock.remaining(deadline) + ANSWER_GRACE, Ending::Drop),
+            Phase::New => (clock.remaining(head_by), CloseReason::Drop),
+            Phase::Idle if activity.is_kept() => (Duration::MAX, CloseReason::Close),
+            Phase::Idle => (KEEP_ALIVE, CloseReason::Close),
+            Phase::Busy(deadline) => (clock.remaining(deadline) + ANSWER_GRACE, CloseReason::Drop),
         };
         tokio::select! {
             biased;
@@ -197,7 +197,7 @@ pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadlin
             () = activity.evicted() => {
                 // A request that began in the same instant keeps its connection.
                 if !matches!(activity.phase(), Phase::Busy(_)) {
-                    return Ending::Drop;
+                    return CloseReason::Drop;
                 }
             }
             () = tokio::time::sleep(left) => return ending,

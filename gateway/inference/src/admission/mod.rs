@@ -35,8 +35,8 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use ultrakv_actors::clock::{Clock, Deadline, Stopwatch};
 use ultrakv_config::{Settings, WEIGHT_DEFAULT};
 
-use self::pace::Pace;
-use self::permits::Seats;
+use self::pace::SpeedEstimate;
+use self::permits::QueuePermits;
 use self::slots::Slots;
 use crate::gateway_actor::GatewayMessage;
 use crate::process::{Priority, ProcessError};
@@ -103,24 +103,24 @@ struct Shared {
     slots_max: usize,
     weights: BTreeMap<String, u32>,
     clock: Clock,
-    seats: Seats,
-    pace: Mutex<Pace>,
+    seats: QueuePermits,
+    pace: Mutex<SpeedEstimate>,
     /// Permits out.
     slots: Mutex<Slots>,
     /// The actor's present life.
     actor: ArcSwapOption<ActorRef<GatewayMessage>>,
 }
 
-/// A place in the house, for a request whose cost is yet to be found out.
+/// A permit to queue and then generate, for a request whose cost is not known yet.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct QueuePermit {
     service: Arc<str>,
     permit: OwnedSemaphorePermit,
 }
 
-/// What a request asks for.
+/// A request for a generation slot.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Claim {
+pub(crate) struct SlotRequest {
     /// Its place among its service's requests.
     pub(crate) priority: Priority,
     /// What is to be computed.
@@ -136,7 +136,7 @@ pub(crate) struct Claim {
 /// A waiter, as the actor sees it.
 #[derive(Debug)]
 pub(crate) struct Waiter {
-    claim: Claim,
+    claim: SlotRequest,
     /// The wait that it was let in with.
     foreseen: Duration,
     waiting_for: Stopwatch,
@@ -181,7 +181,7 @@ impl Admission {
         let slots_max = plan.slots_max.max(1);
         let shared = Shared {
             slots_max,
-            seats: Seats::new(slots_max, plan.queue_max, &plan.weights),
+            seats: QueuePermits::new(slots_max, plan.queue_max, &plan.weights),
             weights: plan.weights,
             clock: plan.clock,
             pace: Mutex::default(),
@@ -197,7 +197,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`ProcessError::Busy`] when there is none that this service may take.
-    pub(crate) fn seat(&self, service: &str) -> Result<Seat, ProcessError> {
+    pub(crate) fn seat(&self, service: &str) -> Result<QueuePermit, ProcessError> {
         let Some(permit) = self.shared.seats.take(service) else {
             let (running, queued) = (self.running(), self.queued());
             let now = self.shared.clock.now();
@@ -210,7 +210,7 @@ impl Admission {
             };
             return Err(refused(service, refusal));
         };
-        Ok(Seat {
+        Ok(QueuePermit {
             service: service.into(),
             permit,
         })
@@ -224,8 +224,8 @@ impl Admission {
     /// while we waited.
     pub(crate) async fn admit(
         &self,
-        seat: Seat,
-        claim: Claim,
+        seat: QueuePermit,
+        claim: SlotRequest,
     ) -> Result<GenerationPermit, ProcessError> {
         let weight = self.shared.weights.get(&*seat.service);
         let ticket = Ticket {
@@ -301,7 +301,7 @@ impl Admission {
         &self,
         queue: &Queue<Waiter>,
         ticket: &Ticket,
-        claim: &Claim,
+        claim: &SlotRequest,
     ) -> Result<Duration, ProcessError> {
         let now = self.shared.clock.now();
         let pace = self.shared.pace.lock();
@@ -362,7 +362,7 @@ impl Admission {
 
     fn permit(
         &self,
-        claim: Claim,
+        claim: SlotRequest,
         waited: Duration,
         seat: OwnedSemaphorePermit,
     ) -> GenerationPermit {

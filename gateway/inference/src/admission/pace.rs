@@ -45,9 +45,9 @@ struct Mean {
     count: f64,
 }
 
-/// What generations took lately.
+/// Moving averages of recent generation speed.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct SpeedEstimate {
     /// Seconds of a generation beside those for its tokens.
     around: Mean,
     /// Seconds of a token of a prompt.
@@ -85,7 +85,7 @@ impl Mean {
     }
 }
 
-impl Pace {
+impl SpeedEstimate {
     /// A generation that might have done this work did so much of it, and held its slot for so long.
     pub(super) fn observe(&mut self, work: Work, spent: &Spent, held: Duration) {
         let around = held
@@ -133,7 +133,7 @@ mod tests {
     };
 
     /// A hundred tokens a second of a prompt, ten of an answer that ends half way, and half a second besides.
-    fn observe(pace: &mut Pace) {
+    fn observe(pace: &mut SpeedEstimate) {
         let spent = Spent {
             prompt_tokens: 100,
             prefill: Duration::from_secs(1),
@@ -144,14 +144,14 @@ mod tests {
         pace.observe(WORK, &spent, Duration::from_millis(3_500));
     }
 
-    fn check(pace: &Pace, work: Work, expected_ms: u128) {
+    fn check(pace: &SpeedEstimate, work: Work, expected_ms: u128) {
         let foreseen = pace.forecast(work).as_millis();
         assert!(foreseen.abs_diff(expected_ms) <= 1, "{foreseen} ms");
     }
 
     #[test]
     fn nothing_is_foreseen_until_enough_is_known_and_then_each_part_for_itself() {
-        let mut pace = Pace::default();
+        let mut pace = SpeedEstimate::default();
         for _ in 1..OBSERVED_MIN {
             observe(&mut pace);
             assert_eq!(pace.forecast(WORK), Duration::ZERO);
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn an_answer_that_was_given_up_says_how_fast_it_was_and_not_how_long_answers_are() {
-        let mut pace = Pace::default();
+        let mut pace = SpeedEstimate::default();
         for _ in 0..OBSERVED_MIN {
             observe(&mut pace);
         }

@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Every seat of the house.
+/// All queue permits of the node: a shared pool, and a reserve for each service.
 #[derive(Debug)]
-pub(super) struct Seats {
+pub(super) struct QueuePermits {
     seats_max: usize,
     common: Arc<Semaphore>,
     own: BTreeMap<String, Arc<Semaphore>>,
 }
 
-impl Seats {
+impl QueuePermits {
     /// So many generate and so many wait, of services with these weights.
     pub(super) fn new(slots_max: usize, queue_max: usize, weights: &BTreeMap<String, u32>) -> Self {
         let seats_max = slots_max
@@ -64,7 +64,7 @@ mod tests {
     fn a_flood_takes_what_is_common_and_its_own_and_nothing_else() {
         let weights = [("flood", 100), ("calm", 300), ("quiet", 100)];
         let weights = weights.map(|(name, weight)| (name.to_owned(), weight));
-        let seats = Seats::new(4, 100, &BTreeMap::from(weights));
+        let seats = QueuePermits::new(4, 100, &BTreeMap::from(weights));
         let fill = |service: &str| -> Vec<OwnedSemaphorePermit> {
             std::iter::from_fn(|| seats.take(service)).collect()
         };

@@ -40,14 +40,14 @@ pub(crate) struct Ticket {
 /// Waiters in order.
 #[derive(Debug)]
 pub(crate) struct Queue<W> {
-    lines: BTreeMap<Arc<str>, Line<W>>,
+    lines: BTreeMap<Arc<str>, ServiceQueue<W>>,
     /// Where the account of whoever was let in last stood.
     stands_at: u64,
 }
 
-/// Those of one service.
+/// The waiters of one service.
 #[derive(Debug)]
-struct Line<W> {
+struct ServiceQueue<W> {
     account: u64,
     arrivals: u64,
     waiters: BTreeMap<(u64, u64), (Ticket, W)>,
@@ -60,7 +60,7 @@ impl Ticket {
     }
 }
 
-impl<W> Line<W> {
+impl<W> ServiceQueue<W> {
     const fn new() -> Self {
         Self {
             account: 0,
@@ -96,7 +96,7 @@ impl<W> Queue<W> {
     /// Adds a waiter to its service's.
     pub(crate) fn push(&mut self, ticket: Ticket, waiter: W) {
         let line = self.lines.entry(Arc::clone(&ticket.service));
-        let line = line.or_insert_with(Line::new);
+        let line = line.or_insert_with(ServiceQueue::new);
         line.account = line.begins_at(self.stands_at);
         let place = line.place(ticket.priority);
         line.waiters.insert(place, (ticket, waiter));

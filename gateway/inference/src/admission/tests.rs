@@ -47,8 +47,8 @@ fn house_of(slots_max: usize, queue_max: usize, weights: &[(&str, u32)]) -> Admi
     })
 }
 
-fn claim(priority: Priority) -> Claim {
-    Claim {
+fn claim(priority: Priority) -> SlotRequest {
+    SlotRequest {
         priority,
         work: Work {
             prompt_tokens: 0,
@@ -194,10 +194,14 @@ async fn under_a_storm_no_more_than_the_slots_ever_run_and_nobody_hangs() {
     actor.stop(None);
 }
 
-type Turn = BoxFuture<'static, Result<GenerationPermit, ProcessError>>;
+type PendingPermit = BoxFuture<'static, Result<GenerationPermit, ProcessError>>;
 
 /// Has a request wait, and returns when the actor has been told of it: what it is told later, it hears later.
-async fn queue_up(admission: &Admission, service: &str, claim: Claim) -> Option<Turn> {
+async fn queue_up(
+    admission: &Admission,
+    service: &str,
+    claim: SlotRequest,
+) -> Option<PendingPermit> {
     let seat = admission.seat(service).ok()?;
     let admission = admission.clone();
     let mut turn = async move { admission.admit(seat, claim).await }.boxed();
@@ -256,7 +260,7 @@ async fn who_cannot_make_it_is_told_at_once_and_when_there_will_be_room() {
     let (actor, _task) = open(&admission).await;
     learn(&admission, SECOND * 2);
     let _running = enter(&admission, Priority::Normal).await.unwrap();
-    let within = |seconds: u32| Claim {
+    let within = |seconds: u32| SlotRequest {
         deadline: admission.shared.clock.deadline(SECOND * seconds),
         ..claim(Priority::Normal)
     };
@@ -279,11 +283,11 @@ async fn whoever_would_wait_longer_than_it_may_is_sent_away_and_nobody_else() {
     let (actor, _task) = open(&admission).await;
     learn(&admission, SECOND);
     let _running = enter(&admission, Priority::Normal).await.unwrap();
-    let hurried = Claim {
+    let hurried = SlotRequest {
         wait_max: Some(SECOND * 2),
         ..claim(Priority::Normal)
     };
-    let urgent = Claim {
+    let urgent = SlotRequest {
         priority: Priority::Critical,
         ..hurried
     };
@@ -312,7 +316,7 @@ async fn whoever_is_let_in_is_answered_in_time() {
     let deadline = clock.deadline(SECOND * 5);
     let mut turns = FuturesUnordered::new();
     for _ in 0..40 {
-        let claim = Claim {
+        let claim = SlotRequest {
             deadline,
             ..claim(Priority::Normal)
         };
@@ -340,7 +344,7 @@ async fn a_node_with_a_free_slot_tries_however_slow_it_was() {
     let admission = house(1, 8);
     let (actor, _task) = open(&admission).await;
     learn(&admission, SECOND * 3_600);
-    let brief = Claim {
+    let brief = SlotRequest {
         deadline: admission.shared.clock.deadline(SECOND),
         wait_max: Some(SECOND),
         ..claim(Priority::Normal)
@@ -357,7 +361,7 @@ async fn a_node_with_a_free_slot_tries_however_slow_it_was() {
 async fn tasks_leave_a_slot_to_who_waits_at_a_door() {
     let admission = house(2, 4);
     let (actor, _task) = open(&admission).await;
-    let unhurried = Claim {
+    let unhurried = SlotRequest {
         is_unhurried: true,
         ..claim(Priority::Critical)
     };

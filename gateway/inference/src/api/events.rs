@@ -68,7 +68,7 @@ pub(crate) async fn answer<W: EventWriter>(
     let ended = matches!(first, ProcessEvent::Done(_));
     let mut events = writer.open();
     events.extend(writer.write(first));
-    let rest = Rest {
+    let rest = StreamState {
         stream,
         writer,
         ended,
@@ -87,14 +87,14 @@ pub(crate) async fn answer<W: EventWriter>(
     Ok(response(body))
 }
 
-/// What is left of a stream.
-struct Rest<W> {
+/// The state of an event stream between two events.
+struct StreamState<W> {
     stream: ProcessStream,
     writer: W,
     ended: bool,
 }
 
-impl<W: EventWriter> Rest<W> {
+impl<W: EventWriter> StreamState<W> {
     /// The next events, or `None` after the end.
     async fn more(&mut self) -> Option<Vec<Event>> {
         if self.ended {

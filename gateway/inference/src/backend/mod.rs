@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use openai::Servers;
-pub(crate) use openai::{Asked, Heard};
+pub(crate) use openai::{UpstreamEvent, UpstreamRequest};
 use ultrakv_cache::KeyInputs;
 
 use crate::process::{Finish, ProcessError, Prompt, Sampling};

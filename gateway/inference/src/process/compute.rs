@@ -17,16 +17,16 @@ use ultrakv_actors::clock::{Deadline, Stopwatch};
 use ultrakv_cache::{BlockAddress, KeySpace};
 use ultrakv_gateway_core::limits::quota::Bucket;
 
-use crate::admission::{Claim, GenerationPermit, Work};
+use crate::admission::{GenerationPermit, SlotRequest, Work};
 use crate::backend::{Backend, Generation};
 use crate::process::answer::{Answer, CacheUse};
 use crate::process::canonical::RequestKey;
 use crate::process::chain::Chain;
 use crate::process::error::ProcessError;
-use crate::process::flight::{Landing, Lead};
-use crate::process::generate::{BLOCKS_IN_FLIGHT_MAX, Job, Made, elapsed_us, generate};
+use crate::process::flight::{FlightResult, Lead};
+use crate::process::generate::{BLOCKS_IN_FLIGHT_MAX, GenerationEvent, Job, elapsed_us, generate};
 use crate::process::request::{CacheControl, ProcessRequest};
-use crate::process::store::{CachedBlock, Coming, InDoubt, NewBlock, NewEntry};
+use crate::process::store::{CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint};
 use crate::process::{Inner, response};
 
 /// How long a lookup may take before we compute instead.
@@ -36,8 +36,8 @@ pub(super) const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 /// How long storing one block or one response may take before it is given up.
 pub(super) const STORE_WITHIN: Duration = Duration::from_secs(2);
 
-/// A request on its way.
-pub(super) struct Journey {
+/// The context of a request in progress.
+pub(super) struct RequestContext {
     pub(super) inner: Arc<Inner>,
     pub(super) service: String,
     pub(super) request: ProcessRequest,
@@ -56,8 +56,8 @@ pub(super) struct Journey {
     pub(super) response_ttl: Duration,
 }
 
-/// A prompt as the model reads it.
-struct Prompted {
+/// A prompt's tokens and block chain.
+struct TokenizedPrompt {
     tokens: Vec<u32>,
     chain: Chain,
 }
@@ -69,7 +69,7 @@ struct Prepared {
     permit: GenerationPermit,
 }
 
-impl Journey {
+impl RequestContext {
     /// Flies. Whatever happens, `lead` is settled when this returns or is dropped.
     pub(super) async fn fly(self, backend: Arc<dyn Backend>, lead: Lead) {
         let lead = Arc::new(lead);
@@ -112,7 +112,7 @@ impl Journey {
         let Some(answer) = found.await else {
             return false;
         };
-        lead.finish(Ok(Landing {
+        lead.finish(Ok(FlightResult {
             answer: Arc::new(answer),
             cache: CacheUse::Response,
             first_token_us: elapsed_us(&self.stopwatch),
@@ -125,11 +125,11 @@ impl Journey {
     async fn wait_for_turn(
         &self,
         backend: &Arc<dyn Backend>,
-    ) -> Result<(GenerationPermit, Prompted), ProcessError> {
+    ) -> Result<(GenerationPermit, TokenizedPrompt), ProcessError> {
         let admission = &self.inner.admission;
         let seat = admission.seat(&self.service)?;
         let prompt = self.encode(backend).await?;
-        let claim = Claim {
+        let claim = SlotRequest {
             priority: self.request.priority,
             work: self.work(backend, &prompt).await,
             deadline: self.deadline,
@@ -141,7 +141,7 @@ impl Journey {
     }
 
     /// The tokens of the prompt that are not cached, and those that may be generated.
-    async fn work(&self, backend: &Arc<dyn Backend>, prompt: &Prompted) -> Work {
+    async fn work(&self, backend: &Arc<dyn Backend>, prompt: &TokenizedPrompt) -> Work {
         let inner = &self.inner;
         let chain = prompt.chain.matchable();
         let cached = if inner.limits.cache && !chain.is_empty() {
@@ -166,7 +166,7 @@ impl Journey {
     }
 
     /// Tokenizes, on a thread that may block, and tells whoever fetches ahead.
-    async fn encode(&self, backend: &Arc<dyn Backend>) -> Result<Prompted, ProcessError> {
+    async fn encode(&self, backend: &Arc<dyn Backend>) -> Result<TokenizedPrompt, ProcessError> {
         let block_tokens = backend.key_inputs().block_tokens;
         let backend = Arc::clone(backend);
         let domain = self.domain;
@@ -176,7 +176,7 @@ impl Journey {
             let inputs = *backend.key_inputs();
             let space = KeySpace::new(&domain.effective, &inputs);
             let chain = Chain::new(space, inputs, &tokens);
-            Ok(Prompted { tokens, chain })
+            Ok(TokenizedPrompt { tokens, chain })
         });
         let prompted = encoded.await.unwrap_or_else(|panicked| {
             tracing::error!(%panicked, "tokenizing a prompt panicked");
@@ -195,7 +195,7 @@ impl Journey {
         &self,
         backend: &Arc<dyn Backend>,
         permit: GenerationPermit,
-        Prompted { tokens, chain }: Prompted,
+        TokenizedPrompt { tokens, chain }: TokenizedPrompt,
     ) -> Result<Prepared, ProcessError> {
         let backend = Arc::clone(backend);
         let sampling = self.request.sampling.clone();
@@ -260,26 +260,26 @@ impl Journey {
         let thread = tokio::task::spawn_blocking(move || compute(job, permit));
         while let Some(made) = makes.recv().await {
             match made {
-                Made::Block(block) => {
+                GenerationEvent::Block(block) => {
                     // Those of the prompt are known already.
                     if next_use_ms.is_some() && usize::try_from(block.depth) == Ok(used.len()) {
                         used.push(block.address);
                     }
                     self.put(block, &blocks_unwanted).await;
                 }
-                Made::Answer {
+                GenerationEvent::Answer {
                     answer,
                     first_token_us,
                 } => {
                     self.land(answer, first_token_us, lead).await;
                 }
-                Made::Prefilled {
+                GenerationEvent::Prefilled {
                     tokens,
                     before,
                     elapsed_us,
                 } => self.inner.store.computed(tokens, before, elapsed_us),
-                Made::Failed(error) => lead.finish(Err(error)),
-                Made::Abandoned => {
+                GenerationEvent::Failed(error) => lead.finish(Err(error)),
+                GenerationEvent::Abandoned => {
                     self.inner.recorder.cancelled();
                 }
             }
@@ -310,9 +310,9 @@ impl Journey {
     }
 
     /// A chain, and whose it is.
-    fn coming(&self, chain: Vec<BlockAddress>, block_tokens: u32) -> Coming {
+    fn coming(&self, chain: Vec<BlockAddress>, block_tokens: u32) -> PrefetchHint {
         let session = self.request.session_id.as_ref();
-        Coming {
+        PrefetchHint {
             chain,
             block_tokens,
             session: session.map(|session| digest(session)),
@@ -335,7 +335,7 @@ impl Journey {
                 return;
             }
             Ok(false) => tracing::debug!("the cache did not take a block"),
-            Err(InDoubt(code)) => tracing::warn!(code, "a block could not be stored"),
+            Err(CacheUnavailable(code)) => tracing::warn!(code, "a block could not be stored"),
         }
         inner
             .recorder
@@ -357,7 +357,9 @@ impl Journey {
                 ttl: self.response_ttl,
             };
             let deadline = inner.clock.deadline(STORE_WITHIN);
-            if let Err(InDoubt(code)) = inner.store.put_entry(self.domain, entry, deadline).await {
+            if let Err(CacheUnavailable(code)) =
+                inner.store.put_entry(self.domain, entry, deadline).await
+            {
                 tracing::warn!(code, "a response could not be stored");
             }
         }
@@ -366,7 +368,7 @@ impl Journey {
         } else {
             CacheUse::None
         };
-        lead.finish(Ok(Landing {
+        lead.finish(Ok(FlightResult {
             answer: Arc::new(answer),
             cache,
             first_token_us,
@@ -419,7 +421,7 @@ impl Inner {
         self.limits.cache && self.limits.response_cache
     }
 
-    fn doubted(&self, what: &'static str, InDoubt(code): InDoubt) {
+    fn doubted(&self, what: &'static str, CacheUnavailable(code): CacheUnavailable) {
         self.recorder
             .lookups_in_doubt
             .fetch_add(1, Ordering::Relaxed);

@@ -27,11 +27,11 @@ use crate::process::error::ProcessError;
 pub(crate) type FlightKey = [u8; 32];
 
 /// How a flight ended.
-pub(crate) type FlightOutcome = Result<Landing, ProcessError>;
+pub(crate) type FlightOutcome = Result<FlightResult, ProcessError>;
 
-/// What a finished flight hands to everybody who waited.
+/// The result that a finished flight gives to all its subscribers.
 #[derive(Debug, Clone)]
-pub(crate) struct Landing {
+pub(crate) struct FlightResult {
     /// The answer.
     pub(crate) answer: Arc<Answer>,
     /// What the cache contributed to computing it.
@@ -46,7 +46,7 @@ pub(crate) enum Progress {
     /// More text.
     Delta(String),
     /// The end; nothing follows.
-    Done(Landing),
+    Done(FlightResult),
 }
 
 /// Every flight in the air. Cheap to clone; clones share.
@@ -280,7 +280,7 @@ mod tests {
 
     const KEY: FlightKey = [7; 32];
 
-    fn landing(text: &str) -> Landing {
+    fn landing(text: &str) -> FlightResult {
         let answer = Answer {
             text: text.to_owned(),
             prompt_tokens: 3,
@@ -288,7 +288,7 @@ mod tests {
             finish: Finish::Length,
             reused_tokens: 0,
         };
-        Landing {
+        FlightResult {
             answer: Arc::new(answer),
             cache: CacheUse::None,
             first_token_us: 0,
@@ -309,7 +309,9 @@ mod tests {
         }
     }
 
-    async fn read_all(subscription: &mut Subscription) -> Result<(String, Landing), ProcessError> {
+    async fn read_all(
+        subscription: &mut Subscription,
+    ) -> Result<(String, FlightResult), ProcessError> {
         let mut text = String::new();
         loop {
             match subscription.next().await? {

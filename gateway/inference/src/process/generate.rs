@@ -25,9 +25,9 @@ use crate::process::store::{CachedBlock, NewBlock};
 /// them; when the cache is slower after all, the generation waits rather than memory grows.
 pub(super) const BLOCKS_IN_FLIGHT_MAX: usize = 4;
 
-/// What a generation hands over, in order.
+/// What a generation reports, in order.
 #[derive(Debug)]
-pub(super) enum Made {
+pub(super) enum GenerationEvent {
     /// A whole block.
     Block(NewBlock),
     /// The prompt is computed, so many tokens behind so many that were restored, in so long.
@@ -50,7 +50,7 @@ pub(super) struct Job {
     pub(super) chain: Chain,
     pub(super) restored: Vec<CachedBlock>,
     pub(super) lead: Arc<Lead>,
-    pub(super) made: mpsc::Sender<Made>,
+    pub(super) made: mpsc::Sender<GenerationEvent>,
     /// Cancelled when the cache takes no more blocks of this generation.
     pub(super) blocks_unwanted: CancellationToken,
     /// Runs since the request arrived.
@@ -73,12 +73,12 @@ impl From<ProcessError> for Halt {
 pub(super) fn generate(mut job: Job) -> Option<Spent> {
     let mut spent = None;
     let end = match job.run(&mut spent) {
-        Ok((answer, first_token_us)) => Made::Answer {
+        Ok((answer, first_token_us)) => GenerationEvent::Answer {
             answer,
             first_token_us,
         },
-        Err(Halt::Abandoned) => Made::Abandoned,
-        Err(Halt::Failed(error)) => Made::Failed(error),
+        Err(Halt::Abandoned) => GenerationEvent::Abandoned,
+        Err(Halt::Failed(error)) => GenerationEvent::Failed(error),
     };
     // Nobody listening means that the node shuts down; there is nobody left to tell.
     let _shutting_down = job.made.blocking_send(end);
@@ -104,7 +104,7 @@ impl Job {
         // Also where its callers left in the middle of the prompt: the blocks until there are kept, and who asks again begins behind them.
         *spent = (computed_tokens > 0).then_some(prompt);
         whole?;
-        let prefilled = Made::Prefilled {
+        let prefilled = GenerationEvent::Prefilled {
             tokens: computed_tokens,
             before: count(reused_tokens),
             elapsed_us: prefilled_us.saturating_sub(begun_us),
@@ -200,7 +200,7 @@ impl Job {
             let Some(block) = self.chain.seal(block, self.generation.tokens()) else {
                 continue;
             };
-            let sent = self.made.blocking_send(Made::Block(block));
+            let sent = self.made.blocking_send(GenerationEvent::Block(block));
             sent.map_err(|_shutting_down| Halt::Abandoned)?;
         }
         Ok(())

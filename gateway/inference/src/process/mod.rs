@@ -56,7 +56,7 @@ use crate::admission::{Admission, AdmissionPlan};
 use crate::backend::{ChatMessage, Model, ModelCard};
 use crate::gateway_actor;
 use crate::process::canonical::RequestKey;
-use crate::process::compute::Journey;
+use crate::process::compute::RequestContext;
 use crate::process::flight::{Flights, Joined};
 use crate::process::stats::Recorder;
 use crate::process::store::Store;
@@ -261,7 +261,7 @@ impl Processor {
                 let inner = Arc::clone(inner);
                 let own_ttl = inner.services.response_ttl(&caller.service);
                 let wait_max = inner.services.wait_max(&caller.service);
-                let journey = Journey {
+                let context = RequestContext {
                     response_ttl: own_ttl.unwrap_or(inner.limits.response_ttl),
                     inner,
                     service: caller.service.clone(),
@@ -276,9 +276,9 @@ impl Processor {
                 };
                 // Whoever joins later finds the flight in the trace of the request that began it.
                 match self.inner.model.clone() {
-                    Model::Own(backend) => tokio::spawn(trace::carried(journey.fly(backend, lead))),
+                    Model::Own(backend) => tokio::spawn(trace::carried(context.fly(backend, lead))),
                     Model::Servers(servers) => {
-                        tokio::spawn(trace::carried(journey.ask(servers, lead)))
+                        tokio::spawn(trace::carried(context.ask(servers, lead)))
                     }
                 };
             }

@@ -1,7 +1,7 @@
 //! What the process path needs of the cache: domains, blocks, entries.
 //!
 //! A port, so that the path can be tested against a store that is slow, full or in doubt on demand;
-//! the one real implementation is the cluster's handle. Any failure is [`InDoubt`]: the path treats it
+//! the one real implementation is the cluster's handle. Any failure is [`CacheUnavailable`]: the path treats it
 //! as a miss, because both blocks and cached responses can always be computed again.
 
 use std::time::Duration;
@@ -17,10 +17,10 @@ use ultrakv_config::Rate;
 use crate::process::error::ProcessError;
 use crate::process::request::KeepHints;
 
-/// The cache did not answer, or not in time. Carries the stable code of the reason, for the log.
+/// The cache failed or timed out. Carries the stable code of the cause, for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the cache is in doubt: {0}")]
-pub(crate) struct InDoubt(pub(crate) &'static str);
+pub(crate) struct CacheUnavailable(pub(crate) &'static str);
 
 /// A block read from the cache. Its pages stay while `payload` or a clone of it lives.
 #[derive(Debug, Clone)]
@@ -41,9 +41,9 @@ pub(crate) struct NewBlock {
     pub(crate) hints: KeepHints,
 }
 
-/// What a request that has come will ask for.
+/// The blocks that a newly arrived request will read.
 #[derive(Debug, Clone)]
-pub(crate) struct Coming {
+pub(crate) struct PrefetchHint {
     /// The blocks, from the root on.
     pub(crate) chain: Vec<BlockAddress>,
     pub(crate) block_tokens: u32,
@@ -67,11 +67,11 @@ pub(crate) trait Store: Send + Sync + 'static {
 
     /// A request has come and will soon ask for this chain, in this conversation if its client names one. A word for whoever
     /// fetches ahead; nothing waits for it.
-    fn arriving(&self, _domain: Domain, _coming: Coming) {}
+    fn arriving(&self, _domain: Domain, _coming: PrefetchHint) {}
 
     /// A chain is expected to be used again in about so many milliseconds, by this conversation if its client names one. A hint, which
     /// fails silently.
-    fn expected(&self, _domain: Domain, _coming: Coming, _ms: u64) -> BoxFuture<'static, ()> {
+    fn expected(&self, _domain: Domain, _coming: PrefetchHint, _ms: u64) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 
@@ -105,7 +105,7 @@ pub(crate) trait Store: Send + Sync + 'static {
         domain: Domain,
         chain: Vec<BlockAddress>,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Vec<CachedBlock>, InDoubt>>;
+    ) -> BoxFuture<'static, Result<Vec<CachedBlock>, CacheUnavailable>>;
 
     /// Stores a block; whether the cache has it now.
     fn put(
@@ -113,7 +113,7 @@ pub(crate) trait Store: Send + Sync + 'static {
         domain: Domain,
         block: NewBlock,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<bool, InDoubt>>;
+    ) -> BoxFuture<'static, Result<bool, CacheUnavailable>>;
 
     /// Reads a cached entry.
     fn entry(
@@ -121,7 +121,7 @@ pub(crate) trait Store: Send + Sync + 'static {
         domain: Domain,
         key: Vec<u8>,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Option<Bytes>, InDoubt>>;
+    ) -> BoxFuture<'static, Result<Option<Bytes>, CacheUnavailable>>;
 
     /// Reads a kept entry and its version.
     ///
@@ -152,7 +152,7 @@ pub(crate) trait Store: Send + Sync + 'static {
         domain: Domain,
         entry: NewEntry,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<(), InDoubt>>;
+    ) -> BoxFuture<'static, Result<(), CacheUnavailable>>;
 }
 
 /// An entry to be stored.

@@ -13,7 +13,9 @@ use ultrakv_cluster::{ClientKey, ClusterHandle, EntryError, EntryOptions, OnlyIf
 use ultrakv_config::Rate;
 
 use crate::process::error::ProcessError;
-use crate::process::store::{CachedBlock, Coming, InDoubt, NewBlock, NewEntry, Store};
+use crate::process::store::{
+    CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint, Store,
+};
 
 /// How long holders are asked to hear a hint.
 const HINT_WITHIN: Duration = Duration::from_secs(2);
@@ -32,8 +34,8 @@ impl Store for ClusterHandle {
         })
     }
 
-    fn arriving(&self, domain: Domain, coming: Coming) {
-        let Coming {
+    fn arriving(&self, domain: Domain, coming: PrefetchHint) {
+        let PrefetchHint {
             chain,
             block_tokens,
             session,
@@ -45,7 +47,7 @@ impl Store for ClusterHandle {
             .arrived(&domain, chain, block_tokens, session);
     }
 
-    fn expected(&self, domain: Domain, coming: Coming, ms: u64) -> BoxFuture<'static, ()> {
+    fn expected(&self, domain: Domain, coming: PrefetchHint, ms: u64) -> BoxFuture<'static, ()> {
         if let Some(session) = coming.session {
             let hint = SessionHint::Due { ms };
             // As above: a hint that is not heard costs a wait.
@@ -100,11 +102,11 @@ impl Store for ClusterHandle {
         domain: Domain,
         chain: Vec<BlockAddress>,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Vec<CachedBlock>, InDoubt>> {
+    ) -> BoxFuture<'static, Result<Vec<CachedBlock>, CacheUnavailable>> {
         let cluster = self.clone();
         async move {
             let blocks = cluster.get_prefix(&domain, &chain, deadline).await;
-            let blocks = blocks.map_err(|error| InDoubt(error.code()))?;
+            let blocks = blocks.map_err(|error| CacheUnavailable(error.code()))?;
             Ok(blocks.into_iter().map(cached).collect())
         }
         .boxed()
@@ -115,7 +117,7 @@ impl Store for ClusterHandle {
         domain: Domain,
         block: NewBlock,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<bool, InDoubt>> {
+    ) -> BoxFuture<'static, Result<bool, CacheUnavailable>> {
         let cluster = self.clone();
         async move {
             let NewBlock {
@@ -136,7 +138,7 @@ impl Store for ClusterHandle {
                 ttl_ms: hints.ttl_ms,
             };
             let stored = cluster.put(&domain, put, deadline).await;
-            match stored.map_err(|error| InDoubt(error.code()))? {
+            match stored.map_err(|error| CacheUnavailable(error.code()))? {
                 Stored::Copies(_) | Stored::Known => Ok(true),
                 Stored::NotAdmitted => Ok(false),
             }
@@ -149,11 +151,11 @@ impl Store for ClusterHandle {
         domain: Domain,
         key: Vec<u8>,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Option<Bytes>, InDoubt>> {
+    ) -> BoxFuture<'static, Result<Option<Bytes>, CacheUnavailable>> {
         let cluster = self.clone();
         async move {
             let value = cluster.entry_get(&domain, &key, deadline).await;
-            let value = value.map_err(|error| InDoubt(error.code()))?;
+            let value = value.map_err(|error| CacheUnavailable(error.code()))?;
             Ok(value.map(|entry| entry.value))
         }
         .boxed()
@@ -197,7 +199,7 @@ impl Store for ClusterHandle {
         domain: Domain,
         entry: NewEntry,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<(), InDoubt>> {
+    ) -> BoxFuture<'static, Result<(), CacheUnavailable>> {
         let cluster = self.clone();
         async move {
             let options = EntryOptions::cached(Some(millis(entry.ttl)));
@@ -205,7 +207,7 @@ impl Store for ClusterHandle {
                 .entry_put(&domain, &entry.key, entry.value, options, deadline)
                 .await;
             put.map(|_version| ())
-                .map_err(|error| InDoubt(error.code()))
+                .map_err(|error| CacheUnavailable(error.code()))
         }
         .boxed()
     }

@@ -11,9 +11,9 @@ use crate::process::Inner;
 use crate::process::answer::{Answer, CacheUse, ProcessOutcome};
 use crate::process::conversation::Conversation;
 use crate::process::error::ProcessError;
-use crate::process::flight::{Landing, Progress, Subscription};
+use crate::process::flight::{FlightResult, Progress, Subscription};
 use crate::process::generate::elapsed_us;
-use crate::service_actor::Ended;
+use crate::service_actor::RequestOutcome;
 
 /// What comes out of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,8 +179,8 @@ impl ProcessStream {
     }
 
     /// For whoever took off, what the flight did; for a follower, an answer it did not compute.
-    fn done_from_flight(&self, landing: Landing, follows: bool) -> ProcessEvent {
-        let Landing {
+    fn done_from_flight(&self, landing: FlightResult, follows: bool) -> ProcessEvent {
+        let FlightResult {
             answer,
             cache,
             first_token_us,
@@ -223,7 +223,7 @@ impl ProcessStream {
         self.inner
             .recorder
             .answered(outcome, self.inner.clock.now());
-        let ended = Ended::Answered {
+        let ended = RequestOutcome::Answered {
             cache: outcome.cache,
             reused: outcome.reused_tokens,
             computed: outcome.computed_tokens,
@@ -239,7 +239,9 @@ impl ProcessStream {
         // Going away from the flight too: after its deadline nobody reads this stream any more.
         self.source = Source::Ended;
         self.inner.recorder.failed(error);
-        self.inner.services.ended(&self.service, Ended::Failed);
+        self.inner
+            .services
+            .ended(&self.service, RequestOutcome::Failed);
     }
 }
 
@@ -247,7 +249,9 @@ impl Drop for ProcessStream {
     fn drop(&mut self) {
         if !matches!(self.source, Source::Ended) {
             self.inner.recorder.left();
-            self.inner.services.ended(&self.service, Ended::Failed);
+            self.inner
+                .services
+                .ended(&self.service, RequestOutcome::Failed);
         }
     }
 }

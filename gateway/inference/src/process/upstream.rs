@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use ultrakv_cache::opaque_key;
 
-use crate::admission::{Claim, Spent, Work};
-use crate::backend::{Asked, Heard, Servers};
+use crate::admission::{SlotRequest, Spent, Work};
+use crate::backend::{Servers, UpstreamEvent, UpstreamRequest};
 use crate::process::answer::Answer;
-use crate::process::compute::Journey;
+use crate::process::compute::RequestContext;
 use crate::process::error::ProcessError;
 use crate::process::flight::Lead;
 use crate::process::generate::elapsed_us;
@@ -20,20 +20,20 @@ use crate::process::request::Prompt;
 /// What a service's salt is derived from, besides its domain. Not UTF-8, so that no client's name of a block is the same.
 const SALT: &[u8] = b"\xffultrakv:salt for servers";
 
-/// What servers have computed for a request so far. It is paid however the request ends, so that nobody reads for nothing who leaves
-/// before the end.
-struct Bill<'a> {
-    journey: &'a Journey,
+/// The tokens that model servers have computed for a request so far. They are charged however the request ends, so that a client
+/// cannot avoid its quota by disconnecting early.
+struct QuotaCharge<'a> {
+    journey: &'a RequestContext,
     tokens: u64,
 }
 
-impl Drop for Bill<'_> {
+impl Drop for QuotaCharge<'_> {
     fn drop(&mut self) {
         self.journey.pay(self.tokens);
     }
 }
 
-impl Journey {
+impl RequestContext {
     /// Has the model's servers answer. Whatever happens, `lead` is settled when this returns or is dropped.
     pub(super) async fn ask(self, servers: Arc<Servers>, lead: Lead) {
         let abandoned = lead.abandoned();
@@ -60,7 +60,7 @@ impl Journey {
         }
         let admission = &self.inner.admission;
         let seat = admission.seat(&self.service)?;
-        let claim = Claim {
+        let claim = SlotRequest {
             priority: self.request.priority,
             work: self.likely_work(),
             deadline: self.deadline,
@@ -73,32 +73,32 @@ impl Journey {
         started.fetch_add(1, Ordering::Relaxed);
         let salt = opaque_key(&self.domain.effective, SALT);
         let salt = blake3::Hash::from_bytes(*salt.as_bytes()).to_hex();
-        let asked = Asked {
+        let asked = UpstreamRequest {
             prompt: &self.request.prompt,
             sampling: &self.request.sampling,
             salt: &salt,
         };
         let mut first_token_us = None;
-        let mut bill = Bill {
+        let mut charge = QuotaCharge {
             journey: self,
             tokens: 0,
         };
         let answer = servers.answer(asked, |heard| match heard {
-            Heard::Text(text) => {
+            UpstreamEvent::Text(text) => {
                 first_token_us.get_or_insert_with(|| elapsed_us(&self.stopwatch));
-                bill.tokens += 1;
+                charge.tokens += 1;
                 lead.push(text);
             }
             // What was said is owed, whoever goes on with it.
             _ if first_token_us.is_some() => {}
-            Heard::Sent => bill.tokens = claim.work.prompt_tokens,
-            Heard::Unanswered => bill.tokens = 0,
+            UpstreamEvent::Sent => charge.tokens = claim.work.prompt_tokens,
+            UpstreamEvent::Unanswered => charge.tokens = 0,
         });
         let answer = answer.await?;
         let computed = answer.prompt_tokens.saturating_sub(answer.reused_tokens);
         // A server that tells none leaves the estimate standing.
         if answer.prompt_tokens > 0 {
-            bill.tokens = u64::from(computed) + u64::from(answer.completion_tokens);
+            charge.tokens = u64::from(computed) + u64::from(answer.completion_tokens);
         }
         let answered_us = elapsed_us(&self.stopwatch);
         let first_token_us = first_token_us.unwrap_or(answered_us);

@@ -41,7 +41,7 @@ impl Session {
             let blocks = cluster
                 .lend(domain, wanted, is_one_window, deadline)
                 .await?;
-            let mut sending = Sending::new(&shared.sending_bytes);
+            let mut sending = SendReservation::new(&shared.sending_bytes);
             for ((item, address), block) in window.iter().zip(wanted).zip(blocks) {
                 let Some(block) = block else {
                     items = &[];
@@ -111,13 +111,13 @@ fn too_small(item: &Item, block_bytes: u64) -> Problem {
         .hint("pass buffers at least as large as the stored blocks")
 }
 
-/// One window's part of the bytes that wait for sockets.
-struct Sending<'a> {
+/// One window's share of the bytes that are waiting to be written to sockets.
+struct SendReservation<'a> {
     total_bytes: &'a AtomicU64,
     own_bytes: u64,
 }
 
-impl<'a> Sending<'a> {
+impl<'a> SendReservation<'a> {
     const fn new(total_bytes: &'a AtomicU64) -> Self {
         Self {
             total_bytes,
@@ -131,7 +131,7 @@ impl<'a> Sending<'a> {
     }
 }
 
-impl Drop for Sending<'_> {
+impl Drop for SendReservation<'_> {
     fn drop(&mut self) {
         self.total_bytes
             .fetch_sub(self.own_bytes, Ordering::Relaxed);

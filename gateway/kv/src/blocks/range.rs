@@ -6,9 +6,9 @@
 
 use std::ops::Range;
 
-/// What of a block is asked for.
+/// The part of a block that a request asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum RequestedRange {
     /// All of it.
     Whole,
     /// These bytes, which are at least one.
@@ -18,9 +18,9 @@ pub(super) enum Wanted {
 }
 
 /// What the header `range` asks of a block of `length` bytes.
-pub(super) fn wanted(header: Option<&str>, length: usize) -> Wanted {
+pub(super) fn wanted(header: Option<&str>, length: usize) -> RequestedRange {
     let Some((first, last)) = header.and_then(one_range) else {
-        return Wanted::Whole;
+        return RequestedRange::Whole;
     };
     let number = |digits: &str| {
         let all_digits = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -30,12 +30,12 @@ pub(super) fn wanted(header: Option<&str>, length: usize) -> Wanted {
         (Some(first), Some(last)) if first <= last => first..last.saturating_add(1).min(length),
         (Some(first), None) if last.is_empty() => first..length,
         (None, Some(suffix)) if first.is_empty() => length.saturating_sub(suffix)..length,
-        _ => return Wanted::Whole,
+        _ => return RequestedRange::Whole,
     };
     if part.is_empty() {
-        Wanted::Unsatisfiable
+        RequestedRange::Unsatisfiable
     } else {
-        Wanted::Part(part)
+        RequestedRange::Part(part)
     }
 }
 
@@ -53,24 +53,24 @@ mod tests {
 
     #[test]
     fn one_range_is_cut_to_the_block_and_anything_odd_means_the_whole() {
-        let check = |header: &str, expected: Wanted| {
+        let check = |header: &str, expected: RequestedRange| {
             assert_eq!(wanted(Some(header), 10), expected, "{header}");
         };
-        assert_eq!(wanted(None, 10), Wanted::Whole);
-        check("bytes=0-3", Wanted::Part(0..4));
-        check("bytes=0-9", Wanted::Part(0..10));
-        check("bytes=4-", Wanted::Part(4..10));
-        check("bytes=4-400", Wanted::Part(4..10));
-        check("bytes=-3", Wanted::Part(7..10));
-        check("bytes=-30", Wanted::Part(0..10));
-        check("bytes=10-", Wanted::Unsatisfiable);
-        check("bytes=10-12", Wanted::Unsatisfiable);
-        check("bytes=-0", Wanted::Unsatisfiable);
-        check("bytes=99999999999999999999-", Wanted::Unsatisfiable);
-        check("bytes=3-1", Wanted::Whole);
-        check("bytes=0-1,4-5", Wanted::Whole);
-        check("bytes=-", Wanted::Whole);
-        check("bytes=a-b", Wanted::Whole);
-        check("blocks=0-1", Wanted::Whole);
+        assert_eq!(wanted(None, 10), RequestedRange::Whole);
+        check("bytes=0-3", RequestedRange::Part(0..4));
+        check("bytes=0-9", RequestedRange::Part(0..10));
+        check("bytes=4-", RequestedRange::Part(4..10));
+        check("bytes=4-400", RequestedRange::Part(4..10));
+        check("bytes=-3", RequestedRange::Part(7..10));
+        check("bytes=-30", RequestedRange::Part(0..10));
+        check("bytes=10-", RequestedRange::Unsatisfiable);
+        check("bytes=10-12", RequestedRange::Unsatisfiable);
+        check("bytes=-0", RequestedRange::Unsatisfiable);
+        check("bytes=99999999999999999999-", RequestedRange::Unsatisfiable);
+        check("bytes=3-1", RequestedRange::Whole);
+        check("bytes=0-1,4-5", RequestedRange::Whole);
+        check("bytes=-", RequestedRange::Whole);
+        check("bytes=a-b", RequestedRange::Whole);
+        check("blocks=0-1", RequestedRange::Whole);
     }
 }

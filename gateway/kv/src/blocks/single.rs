@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use super::hint::next_use;
 use super::offer::{AckWish, Offer, PinWish, PutAnswer, PutOutcome, length_max, too_large};
 use super::pieces::{Pieces, checked};
-use super::range::{self, Wanted};
+use super::range::{self, RequestedRange};
 use crate::KvState;
 use crate::name::{self, Target};
 
@@ -104,8 +104,8 @@ fn answer_block(
 ) -> Result<Response, Problem> {
     let length = usize::try_from(block.header.payload_bytes).unwrap_or(usize::MAX);
     let (status, part, content_range) = match range::wanted(range, length) {
-        Wanted::Whole => (StatusCode::OK, 0..length, None),
-        Wanted::Part(part) => {
+        RequestedRange::Whole => (StatusCode::OK, 0..length, None),
+        RequestedRange::Part(part) => {
             let told = format!(
                 "bytes {}-{}/{length}",
                 part.start,
@@ -113,7 +113,7 @@ fn answer_block(
             );
             (StatusCode::PARTIAL_CONTENT, part, Some(told))
         }
-        Wanted::Unsatisfiable => {
+        RequestedRange::Unsatisfiable => {
             let told = format!("the block has {length} bytes");
             let size = HeaderValue::from_str(&format!("bytes */{length}"));
             return Err(Problem::new(

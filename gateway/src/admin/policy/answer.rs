@@ -12,10 +12,10 @@ use utoipa::ToSchema;
 /// Numbers by name.
 type Numbers = BTreeMap<&'static str, f64>;
 
-/// Which services' blocks lie in which arena.
-pub(super) struct Homes(BTreeMap<ArenaId, Vec<String>>);
+/// The services whose blocks are in each arena.
+pub(super) struct ArenaServices(BTreeMap<ArenaId, Vec<String>>);
 
-impl Homes {
+impl ArenaServices {
     pub(super) fn of(cluster: &ClusterHandle) -> Self {
         let mut homes: BTreeMap<ArenaId, Vec<String>> = BTreeMap::new();
         for service in cluster.services() {
@@ -151,7 +151,11 @@ struct BlockStandingAnswer {
 }
 
 impl PolicyAnswer {
-    pub(super) fn new(settings: &Settings, homes: &Homes, reports: Vec<PolicyReport>) -> Self {
+    pub(super) fn new(
+        settings: &Settings,
+        homes: &ArenaServices,
+        reports: Vec<PolicyReport>,
+    ) -> Self {
         let recipe = reports.first().map(|report| report.policy.recipe());
         Self {
             node: settings.node.name.clone(),
@@ -168,7 +172,7 @@ impl PolicyAnswer {
 }
 
 impl ShardPolicyAnswer {
-    fn new(homes: &Homes, told: PolicyReport) -> Self {
+    fn new(homes: &ArenaServices, told: PolicyReport) -> Self {
         let PolicyReport {
             report,
             policy,
@@ -197,7 +201,7 @@ impl ShardPolicyAnswer {
 }
 
 impl StandingAnswer {
-    pub(super) fn of_block(homes: &Homes, shard: usize, standing: &Standing) -> Self {
+    pub(super) fn of_block(homes: &ArenaServices, shard: usize, standing: &Standing) -> Self {
         let explanation = &standing.explanation;
         Self {
             kind: "block",

@@ -7,18 +7,18 @@ use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::{AGENTS, Agent, Capability, Tongue};
 
-use super::{Action, Call, Reply, Terms};
+use super::{Action, ActionSignature, Call, Reply};
 use crate::workflow::agent::{self, Errand};
 
 /// `agents`.
 pub(super) struct Agents;
 
-/// `agent`.
-pub(super) struct Ask;
+/// The `agent` action.
+pub(super) struct RunAgent;
 
-/// What `with` says to `agents`.
+/// The `with` parameters of `agents`.
 #[derive(Debug, Deserialize)]
-struct Wanted {
+struct AgentsParameters {
     id: Option<String>,
 }
 
@@ -32,8 +32,8 @@ struct Parameters {
 }
 
 impl Action for Agents {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &["id"],
             tells: &["agents", "agent", "total"],
@@ -42,8 +42,8 @@ impl Action for Agents {
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let wanted: Wanted = match &call.with {
-                Value::Null => Wanted { id: None },
+            let wanted: AgentsParameters = match &call.with {
+                Value::Null => AgentsParameters { id: None },
                 _ => call.parameters()?,
             };
             let one = wanted.id.map(|id| match agent::find(&id) {
@@ -64,9 +64,9 @@ impl Action for Agents {
     }
 }
 
-impl Action for Ask {
-    fn terms(&self) -> Terms {
-        Terms {
+impl Action for RunAgent {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["id", "capability"],
             takes: &["inputs", "max_length"],
             tells: &[

@@ -18,8 +18,8 @@ use ultrakv_services::analysis::{
 };
 use uuid::Uuid;
 
-use super::{Action, Call, Reply, Terms};
-use crate::service::store::{Keeping, Shelf};
+use super::{Action, ActionSignature, Call, Reply};
+use crate::service::store::{PutOptions, ServiceStore};
 
 /// Changes when an analysis of the same text would say something else.
 const FORM: u32 = 1;
@@ -71,14 +71,14 @@ struct Parameters {
 }
 
 impl Action for Analyze {
-    fn terms(&self) -> Terms {
+    fn terms(&self) -> ActionSignature {
         match self.0 {
-            Measure::Redundancy => Terms {
+            Measure::Redundancy => ActionSignature {
                 needs: &["text"],
                 takes: &["threshold", "language"],
                 tells: &REDUNDANCY,
             },
-            Measure::Similarity => Terms {
+            Measure::Similarity => ActionSignature {
                 needs: &["text", "other"],
                 takes: &["threshold", "language"],
                 tells: &[
@@ -94,7 +94,7 @@ impl Action for Analyze {
                     "cache_hit",
                 ],
             },
-            Measure::Comparison => Terms {
+            Measure::Comparison => ActionSignature {
                 needs: &["text", "others"],
                 takes: &["threshold", "language"],
                 tells: &[
@@ -105,7 +105,7 @@ impl Action for Analyze {
                     "cache_hit",
                 ],
             },
-            Measure::Quality => Terms {
+            Measure::Quality => ActionSignature {
                 needs: &["text"],
                 takes: &["language"],
                 tells: &[
@@ -138,7 +138,7 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     let stopwatch = call.state.clock.stopwatch();
     let parameters: Parameters = call.parameters()?;
     let name = name(measure, &parameters);
-    let shelf = Shelf::of(&call.state.cluster, &call.caller.service, call.deadline)?;
+    let shelf = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
     let known = match call.cache {
         CacheControl::Normal => shelf.find(&name).await.ok().flatten(),
         CacheControl::NoCache | CacheControl::NoStore => None,
@@ -153,7 +153,7 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
             let computed = computed.map_err(|_panicked| Problem::internal("analysis_failed"))?;
             let computed = computed.map_err(|error| refusal(&error, tongue))?;
             if call.cache != CacheControl::NoStore {
-                let keeping = Keeping {
+                let keeping = PutOptions {
                     class: EntryClass::Cached,
                     ttl: call.ttl(),
                     only_if: OnlyIf::Always,

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
 
 use super::systems::operation;
-use super::{Action, Call, Reply, Terms};
+use super::{Action, ActionSignature, Call, Reply};
 use crate::service::pass::{pass, told};
 
 /// Jobs of one batch that are worked on at the same time: a batch leaves room for others.
@@ -36,8 +36,8 @@ struct Job {
 }
 
 impl Action for Batch {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &["jobs", "operation", "field", "texts"],
             tells: &["results", "total", "completed", "failed"],

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{Action, Call, Reply, Terms, view};
+use super::{Action, ActionSignature, Call, Reply, view};
 use crate::task::document::{DOCUMENT, Order};
 use crate::task::{Done, NewTask};
 
@@ -31,12 +31,12 @@ struct Parameters {
     #[serde(default)]
     wait: bool,
     #[serde(default)]
-    words: view::Words,
+    words: view::StatusNames,
 }
 
 impl Action for Document {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["prompt", "title"],
             takes: &[
                 "format",

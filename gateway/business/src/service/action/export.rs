@@ -10,7 +10,7 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::Tongue;
 use ultrakv_services::export::{Document, DocumentType, Source, validate};
 
-use super::{Action, Call, Reply, Terms, view};
+use super::{Action, ActionSignature, Call, Reply, view};
 use crate::task::NewTask;
 use crate::task::document::off_thread;
 use crate::task::export::{EXPORT, Order, Quality};
@@ -31,7 +31,7 @@ struct Parameters {
     #[serde(default)]
     about: Value,
     #[serde(default)]
-    words: view::Words,
+    words: view::StatusNames,
     template: Option<String>,
     #[serde(default)]
     templates: BTreeMap<String, Headings>,
@@ -40,15 +40,15 @@ struct Parameters {
 /// The headings of a template, in their order, for each type of document that it has some for.
 type Headings = BTreeMap<DocumentType, Vec<String>>;
 
-/// What `with` says to `validate`.
+/// The `with` parameters of `validate`.
 #[derive(Debug, Deserialize)]
-struct Judged {
+struct ValidateParameters {
     document: Source,
 }
 
 impl Action for Export {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["document", "format"],
             takes: &[
                 "quality_level",
@@ -126,8 +126,8 @@ impl Parameters {
 }
 
 impl Action for Validate {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["document"],
             takes: &[],
             tells: &[
@@ -144,7 +144,7 @@ impl Action for Validate {
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let Judged { document } = call.parameters()?;
+            let ValidateParameters { document } = call.parameters()?;
             let tongue = call.tongue;
             let scores = off_thread(move || Ok(validate(&Document::read(&document)?, tongue)));
             let scores = serde_json::to_value(scores.await?);

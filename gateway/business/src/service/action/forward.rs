@@ -19,7 +19,7 @@ use ultrakv_gateway_core::edge::Elsewhere;
 use ultrakv_gateway_core::outbound::Target;
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{Action, Call, Form, Reply, Terms};
+use super::{Action, ActionSignature, Call, Reply, ReplyKind};
 use crate::forward::{Defaults, Fetch, is_hop};
 
 /// What an answer may depend on where a profile does not say.
@@ -46,8 +46,8 @@ fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
 }
 
 impl Action for Forward {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["target", "path"],
             takes: &["headers", "fresh", "stale"],
             tells: &["nothing"],
@@ -67,8 +67,8 @@ impl Action for Forward {
             .try_for_each(|name| passes(name).map_err(|why| format!("headers: `{name}` {why}")))
     }
 
-    fn form(&self, _with: &Value) -> Form {
-        Form::Foreign
+    fn form(&self, _with: &Value) -> ReplyKind {
+        ReplyKind::Foreign
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
@@ -81,7 +81,7 @@ impl Action for Forward {
                 let names = names.iter().filter_map(|name| name.parse().ok());
                 names.collect::<Vec<HeaderName>>()
             });
-            let errand = Errand {
+            let upstream = UpstreamRequest {
                 target: call.state.outbound.target(&parameters.target)?.clone(),
                 method: call.route.route.method,
                 path,
@@ -92,14 +92,14 @@ impl Action for Forward {
                     stale: parameters.stale,
                 },
             };
-            Ok(Reply::Whole(forward(&call, errand).await?))
+            Ok(Reply::Whole(forward(&call, upstream).await?))
         }
         .boxed()
     }
 }
 
-/// What a call wants of another service.
-pub(super) struct Errand<'a> {
+/// A request to an external service.
+pub(super) struct UpstreamRequest<'a> {
     pub(super) target: Target,
     pub(super) method: ultrakv_config::Method,
     pub(super) path: String,
@@ -111,15 +111,18 @@ pub(super) struct Errand<'a> {
 }
 
 /// Asks a target on behalf of a call, in the domain of the service that was asked.
-pub(super) async fn forward(call: &Call, errand: Errand<'_>) -> Result<Response, Problem> {
-    let Errand {
+pub(super) async fn forward(
+    call: &Call,
+    upstream: UpstreamRequest<'_>,
+) -> Result<Response, Problem> {
+    let UpstreamRequest {
         target,
         method,
         mut path,
         fields,
         headers,
         defaults,
-    } = errand;
+    } = upstream;
     let mut headers = picked(&call.headers, headers);
     let mut body = Vec::new();
     let method = match method {

@@ -15,7 +15,7 @@ use ultrakv_gateway_inference::process::{
     ProcessStream, Processor, Sampling, ms, seconds,
 };
 
-use super::{Action, Call, Piece, Reply, Terms};
+use super::{Action, ActionSignature, Call, Piece, Reply};
 
 /// What the caller is told is wrong when the model cannot take the prompt.
 const PROMPT: &str = "prompt";
@@ -39,8 +39,8 @@ struct Parameters {
 }
 
 impl Action for Generate {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["prompt"],
             takes: &[
                 "max_length",

@@ -42,7 +42,7 @@ use crate::BusinessState;
 /// Does the work of a route.
 pub(crate) trait Action: Send + Sync {
     /// What a profile may tell it and may ask it. Whatever else a profile says is refused at start.
-    fn terms(&self) -> Terms;
+    fn terms(&self) -> ActionSignature;
 
     /// What it finds wrong in `with` as a profile writes it, before any door opens.
     fn check(&self, _with: &Value) -> Result<(), String> {
@@ -55,17 +55,17 @@ pub(crate) trait Action: Send + Sync {
     }
 
     /// In what form it answers when all goes well, with `with` as a profile writes it.
-    fn form(&self, _with: &Value) -> Form {
-        Form::Data
+    fn form(&self, _with: &Value) -> ReplyKind {
+        ReplyKind::Data
     }
 
     /// Does the work.
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>>;
 }
 
-/// In what form an action answers when all goes well.
+/// The kind of response that an action gives on success.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum ReplyKind {
     /// Data, which the profile's `answer` may shape.
     Data,
     /// A document as a file, in any of the formats.
@@ -76,9 +76,9 @@ pub(crate) enum Form {
     Unbuilt,
 }
 
-/// The words that an action and a profile have in common.
+/// The parameters that an action takes and the result fields that a profile may use.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Terms {
+pub(crate) struct ActionSignature {
     /// Parameters that `with` must have.
     pub(crate) needs: &'static [&'static str],
     /// Parameters that it may have.
@@ -213,10 +213,10 @@ const ACTIONS: &[(&str, &dyn Action)] = &[
     ("systems", &systems::Systems),
     ("route", &systems::Route),
     ("forward", &forward::Forward),
-    ("passages", &systems::Passages),
+    ("passages", &systems::RecentRequests),
     ("recall", &systems::Recall),
     ("operate", &systems::Operate),
-    ("figures", &stats::Tell),
+    ("figures", &stats::ServiceStats),
     ("not_built", &reply::NotBuilt),
     ("batch", &batch::Batch),
     ("clear", &stats::Clear),
@@ -225,6 +225,6 @@ const ACTIONS: &[(&str, &dyn Action)] = &[
     ("validate", &export::Validate),
     ("task", &task::Task),
     ("agents", &agent::Agents),
-    ("agent", &agent::Ask),
+    ("agent", &agent::RunAgent),
     ("workflow", &workflow::Workflow),
 ];

@@ -10,7 +10,7 @@ use ultrakv_services::export::{
     Document, DocumentType, ExportError, File, Format, SectionSource, Source, render,
 };
 
-use super::{Action, Call, Form, Reply, Terms, view};
+use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
 use crate::service::language::tag;
 
 /// The action.
@@ -27,16 +27,16 @@ struct Parameters {
 }
 
 impl Action for Render {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["title", "sections", "format"],
             takes: &["document_type", "language"],
             tells: &["nothing"],
         }
     }
 
-    fn form(&self, _with: &Value) -> Form {
-        Form::File
+    fn form(&self, _with: &Value) -> ReplyKind {
+        ReplyKind::File
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {

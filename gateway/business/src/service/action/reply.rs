@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{Action, Call, Form, Reply, Terms};
+use super::{Action, ActionSignature, Call, Reply, ReplyKind};
 
 /// `reply`.
 pub(super) struct Plain;
@@ -17,16 +17,16 @@ pub(super) struct Plain;
 pub(super) struct NotBuilt;
 
 impl Action for NotBuilt {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["instead"],
             takes: &[],
             tells: &["nothing"],
         }
     }
 
-    fn form(&self, _with: &Value) -> Form {
-        Form::Unbuilt
+    fn form(&self, _with: &Value) -> ReplyKind {
+        ReplyKind::Unbuilt
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
@@ -41,8 +41,8 @@ impl Action for NotBuilt {
 }
 
 impl Action for Plain {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &["data"],
             tells: &["data"],

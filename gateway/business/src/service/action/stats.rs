@@ -6,17 +6,17 @@ use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::stats::{Figures, ratio};
 
-use super::{Action, Call, Reply, Terms};
+use super::{Action, ActionSignature, Call, Reply};
 
-/// The service's figures on this node, and the node's memory.
-pub(super) struct Tell;
+/// The `figures` action: the service's statistics on this node, and the node's memory use.
+pub(super) struct ServiceStats;
 
 /// Lets nothing that the service cached be found again.
 pub(super) struct Clear;
 
-impl Action for Tell {
-    fn terms(&self) -> Terms {
-        Terms {
+impl Action for ServiceStats {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &[],
             tells: &[
@@ -80,8 +80,8 @@ impl Action for Tell {
 }
 
 impl Action for Clear {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &[],
             tells: &["blocks", "entries"],

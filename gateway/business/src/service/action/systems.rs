@@ -19,15 +19,15 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::seconds;
 use ultrakv_gateway_inference::stats::{Figures, Standing, float};
 
-use super::forward::{Errand, HEADERS, forward};
-use super::{Action, Call, Reply, Terms};
+use super::forward::{HEADERS, UpstreamRequest, forward};
+use super::{Action, ActionSignature, Call, Reply};
 use crate::forward::Defaults;
-use crate::service::journal::Passage;
+use crate::service::journal::JournalEntry;
 use crate::service::language::said;
-use crate::service::pass::{Passed, json_of, pass, told};
+use crate::service::pass::{InternalRequest, json_of, pass, told};
 use crate::service::prepare::HEALTH;
 use crate::service::routes::healthy;
-use crate::service::{Served, Service, Way, lasting};
+use crate::service::{Endpoint, RouteMatch, Service, lasting};
 
 /// `systems`: every other service, or one, with its health and its operations.
 pub(super) struct Systems;
@@ -38,15 +38,15 @@ pub(super) struct Route;
 /// `operate`: asks a system for one of its operations, by name.
 pub(super) struct Operate;
 
-/// `passages`: what has been passed on, and how that went.
-pub(super) struct Passages;
+/// The `passages` action: lists recent requests between services and their outcomes.
+pub(super) struct RecentRequests;
 
 /// `recall`: tells what was kept of a system to those who may read that system.
 pub(super) struct Recall;
 
 impl Action for Systems {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &["system"],
             tells: &[
@@ -93,8 +93,8 @@ impl Action for Systems {
 }
 
 impl Action for Route {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["system", "endpoint"],
             takes: &["method", "data", "source"],
             tells: &[
@@ -127,7 +127,7 @@ impl Action for Route {
             let data = asked.data.unwrap_or_default();
             if let Some(target) = elsewhere(&call, &asked.system) {
                 let what = format!("{} {}", method.name(), target.name());
-                let errand = Errand {
+                let upstream = UpstreamRequest {
                     target,
                     method,
                     path: asked.endpoint,
@@ -136,7 +136,7 @@ impl Action for Route {
                     defaults: Defaults::default(),
                 };
                 return Ok(Reply::Data(
-                    sent_out(&call, errand, asked.source, what).await,
+                    sent_out(&call, upstream, asked.source, what).await,
                 ));
             }
             let service = find(&call, &asked.system, "target_system")?;
@@ -161,8 +161,8 @@ impl Action for Route {
 }
 
 impl Action for Operate {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["system", "operation"],
             takes: &["data", "source"],
             tells: Route.terms().tells,
@@ -189,9 +189,9 @@ impl Action for Operate {
     }
 }
 
-impl Action for Passages {
-    fn terms(&self) -> Terms {
-        Terms {
+impl Action for RecentRequests {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &["source", "target", "status"],
             tells: &[
@@ -236,8 +236,8 @@ impl Action for Passages {
 }
 
 impl Action for Recall {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["system", "data"],
             takes: &[],
             tells: &["data"],
@@ -272,7 +272,7 @@ fn check_reader(call: &Call, system: &str) -> Result<(), Problem> {
 /// Asks, notes it, and tells what came of it.
 async fn passed_on(
     call: &Call,
-    passed: Passed<'_>,
+    passed: InternalRequest<'_>,
     source: Option<String>,
     operation: String,
 ) -> Value {
@@ -283,13 +283,13 @@ async fn passed_on(
 /// The same for a system that lives elsewhere.
 async fn sent_out(
     call: &Call,
-    errand: Errand<'_>,
+    upstream: UpstreamRequest<'_>,
     source: Option<String>,
     operation: String,
 ) -> Value {
-    let to = lasting(errand.target.name());
+    let to = lasting(upstream.target.name());
     let answer = async {
-        let answered = async { json_of(forward(call, errand).await?).await };
+        let answered = async { json_of(forward(call, upstream).await?).await };
         answered.await.unwrap_or_else(|problem| told(call, problem))
     };
     noted(call, (to, source, operation), answer).await
@@ -307,7 +307,7 @@ async fn noted(
     let (ok, processing_time) = (status.is_success(), seconds(elapsed_us));
     let detail = response.get("detail").and_then(Value::as_str);
     let error = (!ok).then(|| detail.unwrap_or("failed").to_owned());
-    call.state.catalogue.journal().note(Passage {
+    call.state.catalogue.journal().note(JournalEntry {
         id: call.id.clone(),
         source_system: source.unwrap_or_else(|| call.service.name.clone()),
         target_system,
@@ -394,8 +394,8 @@ fn operations(service: &Service) -> Vec<String> {
     named(service).into_iter().map(|(name, _)| name).collect()
 }
 
-fn named(service: &Service) -> Vec<(String, &Served)> {
-    let mut named: Vec<(String, &Served)> = Vec::new();
+fn named(service: &Service) -> Vec<(String, &Endpoint)> {
+    let mut named: Vec<(String, &Endpoint)> = Vec::new();
     for served in service.operations() {
         let path = served.route.route.paths.first().map_or("", String::as_str);
         let words = path.split('/').filter(|part| !part.starts_with('{'));
@@ -416,7 +416,7 @@ pub(super) fn operation<'a>(
     service: &'a Service,
     operation: &str,
     mut data: Map<String, Value>,
-) -> Result<Passed<'a>, Problem> {
+) -> Result<InternalRequest<'a>, Problem> {
     let named = named(service);
     let Some(&(_, served)) = named.iter().find(|(name, _)| name == operation) else {
         let known: Vec<&str> = named.iter().map(|(name, _)| name.as_str()).collect();
@@ -440,8 +440,8 @@ pub(super) fn operation<'a>(
                 .param(format!("data.{name}")),
         ),
     });
-    Ok(Passed {
-        way: Way {
+    Ok(InternalRequest {
+        way: RouteMatch {
             parameters: parameters.collect::<Result<_, _>>()?,
             served,
         },

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{Action, Call, Form, Reply, Terms, view};
+use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
 use crate::task::document::DOCUMENT;
 use crate::task::export::EXPORT;
 use crate::task::{Card, TaskError, Tasks, Wanted};
@@ -20,10 +20,10 @@ const LIMIT_DEFAULT: usize = 20;
 /// The action.
 pub(super) struct Task;
 
-/// What shall be done.
+/// The operation on tasks that a route performs.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Do {
+enum Operation {
     /// Tells a task.
     Read,
     /// Tells a page of tasks, or those whose text has certain words.
@@ -43,7 +43,7 @@ enum Do {
 /// What `with` says.
 #[derive(Debug, Deserialize)]
 struct Parameters {
-    r#do: Do,
+    r#do: Operation,
     id: Option<String>,
     kind: Option<String>,
     area: Option<String>,
@@ -55,12 +55,12 @@ struct Parameters {
     #[serde(default)]
     content: bool,
     #[serde(default)]
-    words: view::Words,
+    words: view::StatusNames,
 }
 
 impl Action for Task {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["do"],
             takes: &[
                 "id",
@@ -77,11 +77,11 @@ impl Action for Task {
         }
     }
 
-    fn form(&self, with: &Value) -> Form {
+    fn form(&self, with: &Value) -> ReplyKind {
         if with["do"] == "download" {
-            Form::File
+            ReplyKind::File
         } else {
-            Form::Data
+            ReplyKind::Data
         }
     }
 
@@ -103,7 +103,7 @@ async fn perform(
     let id = || view::id(parameters.id.as_deref());
     let words = &parameters.words;
     let told = match parameters.r#do {
-        Do::Read => {
+        Operation::Read => {
             let card = tasks.card(service, id()?, deadline).await?;
             let mut told = view::task(&card, words, call.tongue);
             if parameters.content
@@ -113,8 +113,8 @@ async fn perform(
             }
             told
         }
-        Do::List => list(call, parameters).await?,
-        Do::End => {
+        Operation::List => list(call, parameters).await?,
+        Operation::End => {
             let id = id()?;
             let cancelled = match tasks.cancel(service, id, deadline).await {
                 Err(TaskError::Over) => None,
@@ -131,16 +131,16 @@ async fn perform(
             }
             told
         }
-        Do::Download => {
+        Operation::Download => {
             let card = tasks.card(service, id()?, deadline).await?;
             let file = card.files.last().ok_or(TaskError::FileMissing)?;
             let bytes = tasks.file(service, file, deadline).await?;
             let told = view::attachment(&file.name, &file.media_type, bytes);
             return Ok(told.map(Reply::Whole));
         }
-        Do::Totals => totals(call).await?,
-        Do::Start | Do::Stop => {
-            let is_halted = matches!(parameters.r#do, Do::Stop);
+        Operation::Totals => totals(call).await?,
+        Operation::Start | Operation::Stop => {
+            let is_halted = matches!(parameters.r#do, Operation::Stop);
             tasks.set_halted(service, is_halted, deadline).await?;
             json!({ "is_running": !is_halted })
         }
@@ -218,7 +218,7 @@ fn told_page(
     call: &Call,
     cards: &[Card],
     (total, page, limit): (usize, usize, usize),
-    words: &view::Words,
+    words: &view::StatusNames,
 ) -> Value {
     let told: Vec<Value> = cards
         .iter()

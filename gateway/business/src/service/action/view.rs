@@ -14,11 +14,11 @@ use ultrakv_services::export::Format;
 
 use crate::task::{Card, Fault, FileCard, TaskError, TaskId};
 
-/// What a service calls the states of its tasks, where it has names of its own: `running: processing`.
-pub(super) type Words = BTreeMap<String, String>;
+/// A service's own names for task states, such as `running: processing`.
+pub(super) type StatusNames = BTreeMap<String, String>;
 
 /// A task.
-pub(super) fn task(card: &Card, words: &Words, tongue: Tongue) -> Value {
+pub(super) fn task(card: &Card, words: &StatusNames, tongue: Tongue) -> Value {
     let status = card.status.name();
     let documents: Vec<Value> = card.files.iter().map(|file| document(card, file)).collect();
     let main = card.files.last();

@@ -10,7 +10,7 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::Tongue;
 use ultrakv_services::workflow::{Definition, Workflow as Checked};
 
-use super::{Action, Call, Reply, Terms, view};
+use super::{Action, ActionSignature, Call, Reply, view};
 use crate::task::{Card, Fault, NewTask, TaskError, TaskId};
 use crate::workflow::{Kept, Order, WORKFLOW, check, run_of};
 
@@ -20,10 +20,10 @@ const PROBLEMS_TOLD_MAX: usize = 8;
 /// The action.
 pub(super) struct Workflow;
 
-/// What shall be done.
+/// The operation on workflows that a route performs.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Do {
+enum Operation {
     /// Keeps a definition.
     Create,
     /// Tells all that are kept.
@@ -45,7 +45,7 @@ enum Do {
 /// What `with` says.
 #[derive(Debug, Deserialize)]
 struct Parameters {
-    r#do: Do,
+    r#do: Operation,
     id: Option<String>,
     definition: Option<Value>,
     inputs: Option<Map<String, Value>>,
@@ -53,8 +53,8 @@ struct Parameters {
 }
 
 impl Action for Workflow {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["do"],
             takes: &["id", "definition", "inputs", "area"],
             tells: &[],
@@ -65,7 +65,9 @@ impl Action for Workflow {
         async move {
             let parameters: Parameters = call.parameters()?;
             let told = match parameters.r#do {
-                Do::Create => create(&call, parameters.definition.unwrap_or_default()).await?,
+                Operation::Create => {
+                    create(&call, parameters.definition.unwrap_or_default()).await?
+                }
                 _ => perform(&call, parameters).await?,
             };
             Ok(Reply::Data(told))
@@ -107,7 +109,7 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
 async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError> {
     let (tasks, shelf) = (&call.state.tasks, call.state.workflows());
     let (service, deadline) = (&call.caller.service, call.deadline);
-    if let Do::List = parameters.r#do {
+    if let Operation::List = parameters.r#do {
         let area = parameters.area.as_deref();
         let all = shelf.list(service, deadline).await?;
         let wanted = all
@@ -121,23 +123,23 @@ async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError
         .get(service, id.ok_or(TaskError::WorkflowMissing)?, deadline)
         .await?;
     match parameters.r#do {
-        Do::Execute => execute(call, &kept, parameters.inputs.unwrap_or_default()).await,
-        Do::Pause => {
+        Operation::Execute => execute(call, &kept, parameters.inputs.unwrap_or_default()).await,
+        Operation::Pause => {
             let card = for_each_run(call, &kept, |run| tasks.pause(service, run, deadline));
             Ok(told(call, &kept, Some(&card.await?)))
         }
-        Do::Resume => {
+        Operation::Resume => {
             let card = for_each_run(call, &kept, |run| tasks.resume(service, run, deadline));
             Ok(told(call, &kept, Some(&card.await?)))
         }
-        Do::Delete => {
+        Operation::Delete => {
             cancel_runs(call, &kept).await?;
             shelf.delete(service, kept.id, deadline).await?;
             // One may have begun in between.
             cancel_runs(call, &kept).await?;
             Ok(told(call, &kept, None))
         }
-        Do::Status => {
+        Operation::Status => {
             let card = match kept.last_run {
                 Some(run) => Some(tasks.card(service, run, deadline).await?),
                 None => None,
@@ -148,7 +150,7 @@ async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError
             }
             Ok(told)
         }
-        Do::Create | Do::List | Do::Read => Ok(told(call, &kept, None)),
+        Operation::Create | Operation::List | Operation::Read => Ok(told(call, &kept, None)),
     }
 }
 

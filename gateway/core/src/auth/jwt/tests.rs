@@ -13,14 +13,14 @@ use super::super::scope::Verb;
 use super::keys::KeySet;
 use super::*;
 
-/// An issuer with one key, and a door that believes it.
-struct House {
+/// An issuer with one key, and a verifier that trusts it.
+struct Fixture {
     key: KeyPair,
     jwt: Jwt,
     _folder: tempfile::TempDir,
 }
 
-impl House {
+impl Fixture {
     fn new() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("issuer.pem");
@@ -76,25 +76,25 @@ fn with(name: &str, value: Value) -> Value {
 
 #[test]
 fn a_token_of_the_issuer_allows_what_its_words_mean_here() {
-    let house = House::new();
-    let subject = house.check(&house.sign(&claims())).expect("accepted");
+    let fixture = Fixture::new();
+    let subject = fixture.check(&fixture.sign(&claims())).expect("accepted");
     assert_eq!(subject.name, "ana");
     assert_eq!(subject.scopes.on("bul"), Some(Verb::Write));
     assert_eq!(subject.scopes.on("gamma"), None);
     let listed = with("scope", json!(["ops", 7]));
-    let subject = house.check(&house.sign(&listed)).expect("accepted");
+    let subject = fixture.check(&fixture.sign(&listed)).expect("accepted");
     assert_eq!(subject.scopes.on("admin"), Some(Verb::Write));
     assert_eq!(subject.scopes.on("gamma"), Some(Verb::Read));
     let silent = with("scope", Value::Null);
-    let subject = house.check(&house.sign(&silent)).expect("accepted");
+    let subject = fixture.check(&fixture.sign(&silent)).expect("accepted");
     assert!(subject.scopes.is_empty());
 }
 
 #[test]
 fn a_token_whose_rate_cannot_be_read_is_refused_and_not_let_in_without_one() {
-    let house = House::new();
+    let fixture = Fixture::new();
     let good = with("scope", json!("bul:read rate:5/minute"));
-    let subject = house.check(&house.sign(&good)).expect("accepted");
+    let subject = fixture.check(&fixture.sign(&good)).expect("accepted");
     assert_eq!(subject.scopes.quotas().len(), 1);
     for scope in [
         json!("bul:read rate:5"),
@@ -104,7 +104,7 @@ fn a_token_whose_rate_cannot_be_read_is_refused_and_not_let_in_without_one() {
     ] {
         let wrong = with("scope", scope);
         assert_eq!(
-            house.check(&house.sign(&wrong)),
+            fixture.check(&fixture.sign(&wrong)),
             Err("jwt_refused"),
             "{wrong}"
         );
@@ -113,9 +113,9 @@ fn a_token_whose_rate_cannot_be_read_is_refused_and_not_let_in_without_one() {
 
 #[test]
 fn a_token_for_another_time_house_or_reader_is_refused() {
-    let house = House::new();
+    let fixture = Fixture::new();
     let old = with("exp", json!(now() - 600));
-    assert_eq!(house.check(&house.sign(&old)), Err("token_expired"));
+    assert_eq!(fixture.check(&fixture.sign(&old)), Err("token_expired"));
     for (name, value) in [
         ("exp", Value::Null),
         ("exp", json!("soon")),
@@ -129,7 +129,7 @@ fn a_token_for_another_time_house_or_reader_is_refused() {
     ] {
         let wrong = with(name, value);
         assert_eq!(
-            house.check(&house.sign(&wrong)),
+            fixture.check(&fixture.sign(&wrong)),
             Err("jwt_refused"),
             "{wrong}"
         );
@@ -138,7 +138,7 @@ fn a_token_for_another_time_house_or_reader_is_refused() {
 
 #[test]
 fn a_forged_token_is_refused_whatever_its_header_says() {
-    let house = House::new();
+    let fixture = Fixture::new();
     let part = |value: &Value| BASE64_URL_SAFE_NO_PAD.encode(value.to_string());
     let unsigned = |algorithm: &str| {
         let header = json!({"typ": "JWT", "alg": algorithm});
@@ -146,23 +146,26 @@ fn a_forged_token_is_refused_whatever_its_header_says() {
     };
     for algorithm in ["none", "None", "NONE", "ES256", "HS256", ""] {
         assert_eq!(
-            house.check(&unsigned(algorithm)),
+            fixture.check(&unsigned(algorithm)),
             Err("jwt_refused"),
             "{algorithm}"
         );
     }
     let stranger = KeyPair::generate().expect("a key");
-    assert_eq!(house.check(&sign(&stranger, &claims())), Err("jwt_refused"));
+    assert_eq!(
+        fixture.check(&sign(&stranger, &claims())),
+        Err("jwt_refused")
+    );
     // The public key, which everybody has, taken for a shared secret.
-    let public = house.key.public_key_pem();
+    let public = fixture.key.public_key_pem();
     let secret = EncodingKey::from_secret(public.as_bytes()).expect("a secret");
     let mixed = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims(), &secret);
-    assert_eq!(house.check(&mixed.expect("signed")), Err("jwt_refused"));
-    let signed = house.sign(&claims());
+    assert_eq!(fixture.check(&mixed.expect("signed")), Err("jwt_refused"));
+    let signed = fixture.sign(&claims());
     let (head, signature) = signed.rsplit_once('.').expect("three parts");
     let (header, _) = head.split_once('.').expect("three parts");
     let changed = format!("{header}.{}.{signature}", part(&with("sub", json!("eva"))));
-    assert_eq!(house.check(&changed), Err("jwt_refused"));
+    assert_eq!(fixture.check(&changed), Err("jwt_refused"));
 }
 
 #[test]

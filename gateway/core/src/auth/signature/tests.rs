@@ -46,7 +46,7 @@ fn signed(method: &str, target: &str, body: &str) -> HeaderMap {
 }
 
 fn check(headers: &HeaderMap, method: Method, target: &'static str) -> bool {
-    let shown = Shown::read(headers).expect("well formed");
+    let shown = SignatureFields::read(headers).expect("well formed");
     let signers = signers();
     let signer = signers.find(shown.name).expect("a known signer");
     signer.signed(&method, &Uri::from_static(target), &shown)
@@ -75,7 +75,7 @@ fn a_signature_is_good_for_one_request_and_no_other() {
 #[test]
 fn a_request_is_late_a_minute_after_it_was_signed() {
     let headers = signed("GET", "/", "");
-    let shown = Shown::read(&headers).expect("well formed");
+    let shown = SignatureFields::read(&headers).expect("well formed");
     let late = [939, 940, 1_000, 1_060, 1_061].map(|now| shown.is_late(now));
     assert_eq!(late, [true, false, false, false, true]);
 }
@@ -85,7 +85,9 @@ fn headers_without_their_form_are_told_by_name() {
     let refused = |name: HeaderName, value: &'static str| {
         let mut headers = signed("GET", "/", "");
         headers.insert(name, HeaderValue::from_static(value));
-        Shown::read(&headers).err().map(|problem| problem.code())
+        SignatureFields::read(&headers)
+            .err()
+            .map(|problem| problem.code())
     };
     assert_eq!(refused(TIME, "now"), Some("signature_header"));
     assert_eq!(refused(NONCE, "short"), Some("signature_header"));
@@ -97,7 +99,7 @@ fn headers_without_their_form_are_told_by_name() {
     assert_eq!(refused(API_KEY, "a-token-beside-it"), Some("proof_twice"));
     let mut headers = signed("GET", "/", "");
     headers.remove(NONCE);
-    assert!(Shown::read(&headers).is_err());
+    assert!(SignatureFields::read(&headers).is_err());
 }
 
 #[tokio::test]

@@ -14,13 +14,13 @@ pub(super) fn read(fields: &mut Fields) -> Result<Prompt, Problem> {
     let value = fields.required("prompt")?;
     match one_prompt(&value) {
         Ok(prompt) => Ok(prompt),
-        Err(Wrong::Several) => Err(Problem::bad_request(
+        Err(PromptError::Several) => Err(Problem::bad_request(
             "unsupported_parameter",
             "`prompt` holds several prompts; one request is one prompt here",
         )
         .hint("send one request a prompt; equal prefixes are computed once all the same")
         .param("prompt")),
-        Err(Wrong::Shape) => Err(fields.wrong(
+        Err(PromptError::Shape) => Err(fields.wrong(
             "prompt",
             "a string, a list of token ids, or a list of one",
             &value,
@@ -28,33 +28,33 @@ pub(super) fn read(fields: &mut Fields) -> Result<Prompt, Problem> {
     }
 }
 
-enum Wrong {
+enum PromptError {
     Several,
     Shape,
 }
 
-fn one_prompt(value: &Value) -> Result<Prompt, Wrong> {
+fn one_prompt(value: &Value) -> Result<Prompt, PromptError> {
     let items = match value {
         Value::String(text) => return Ok(Prompt::Text(text.clone())),
         Value::Array(items) => items,
-        _ => return Err(Wrong::Shape),
+        _ => return Err(PromptError::Shape),
     };
     match items.as_slice() {
         [Value::String(text)] => Ok(Prompt::Text(text.clone())),
         [Value::Array(tokens)] => token_ids(tokens).map(Prompt::Tokens),
-        [Value::String(_) | Value::Array(_), ..] => Err(Wrong::Several),
+        [Value::String(_) | Value::Array(_), ..] => Err(PromptError::Several),
         tokens => token_ids(tokens).map(Prompt::Tokens),
     }
 }
 
 /// Token ids; whether the model has such tokens is for the model to say.
-fn token_ids(items: &[Value]) -> Result<Vec<u32>, Wrong> {
+fn token_ids(items: &[Value]) -> Result<Vec<u32>, PromptError> {
     let ids = items
         .iter()
         .map(|item| item.as_u64().and_then(|id| u32::try_from(id).ok()));
     ids.collect::<Option<Vec<u32>>>()
         .filter(|ids| !ids.is_empty())
-        .ok_or(Wrong::Shape)
+        .ok_or(PromptError::Shape)
 }
 
 #[cfg(test)]

@@ -71,16 +71,16 @@ pub(crate) struct ProcessMetadata {
     coalesced: bool,
 }
 
-/// Whose answer it is.
+/// The request and session that a response belongs to.
 #[derive(Debug, Clone)]
-pub(super) struct Asked {
+pub(super) struct RequestIds {
     pub(super) request_id: String,
     pub(super) session_id: Option<String>,
 }
 
 impl ProcessAnswer {
     /// Writes an outcome down.
-    pub(super) fn new(outcome: &ProcessOutcome, asked: &Asked, model: &ModelCard) -> Self {
+    pub(super) fn new(outcome: &ProcessOutcome, asked: &RequestIds, model: &ModelCard) -> Self {
         let answer = &outcome.answer;
         let latency_ms = ms(outcome.latency_us);
         Self {

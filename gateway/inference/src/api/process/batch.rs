@@ -13,7 +13,7 @@ use ultrakv_gateway_core::limits::AnswerBy;
 use ultrakv_gateway_core::problem::{Problem, ProblemBody};
 use utoipa::ToSchema;
 
-use super::answer::{Asked, ProcessAnswer};
+use super::answer::{ProcessAnswer, RequestIds};
 use super::request::{Parsed, ProcessBody, parse_fields};
 use super::{PROMPT, limits};
 use crate::api::fields::Fields;
@@ -112,7 +112,7 @@ pub(crate) async fn process_batch(
         let outcome = match result {
             Ok(problem) => Err(problem),
             Err(session_id) => {
-                let asked = Asked {
+                let asked = RequestIds {
                     request_id: request_id.as_str().to_owned(),
                     session_id,
                 };

@@ -23,7 +23,7 @@ use utoipa_axum::routes;
 
 use crate::api::events;
 use crate::api::events::{EventWriter, ServerSentEvent, json_event};
-use crate::api::process::answer::{Asked, ProcessAnswer};
+use crate::api::process::answer::{ProcessAnswer, RequestIds};
 use crate::api::process::request::{ProcessBody, RequestLimits, parse};
 use crate::api::request_head::{accepted, cache_control};
 use crate::backend::ModelCard;
@@ -92,7 +92,7 @@ async fn process(
 ) -> Result<Response, Problem> {
     let accepted = accepted(&headers)?;
     let parsed = parse(body, cache_control(&headers), limits(processor.limits()))?;
-    let asked = Asked {
+    let asked = RequestIds {
         request_id: request_id.as_str().to_owned(),
         session_id: parsed.request.session_id.clone(),
     };
@@ -129,7 +129,7 @@ fn limits(limits: ProcessLimits) -> RequestLimits {
 
 /// Writes the events of this door.
 struct Writer {
-    asked: Asked,
+    asked: RequestIds,
     model: ModelCard,
 }
 

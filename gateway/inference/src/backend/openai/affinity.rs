@@ -18,18 +18,18 @@ const BEGINNINGS_MAX: usize = 1 << 16;
 /// A server with so many more requests in progress than the idlest costs more by waiting than its prefix saves.
 const BUSIER_MAX: usize = 8;
 
-/// How a server is at the moment.
+/// A server's current availability and load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct ServerStatus {
     /// Whether it is worth asking.
     pub(super) available: bool,
     /// Requests in progress there.
     pub(super) in_progress: usize,
 }
 
-/// The beginnings that servers were given, by digest.
+/// The server that last received each prompt prefix, by digest.
 #[derive(Debug, Default)]
-pub(super) struct Places {
+pub(super) struct PrefixMap {
     young: BTreeMap<u64, usize>,
     old: BTreeMap<u64, usize>,
 }
@@ -47,14 +47,14 @@ pub(super) fn beginnings(salt: u64, prompt: &[u8]) -> Vec<u64> {
     digests.collect()
 }
 
-impl Places {
+impl PrefixMap {
     /// The servers, each once, in the order in which they should be asked.
-    pub(super) fn order(&self, beginnings: &[u64], servers: &[Standing]) -> Vec<usize> {
+    pub(super) fn order(&self, beginnings: &[u64], servers: &[ServerStatus]) -> Vec<usize> {
         let known = self.longest(beginnings);
         let first = beginnings.first().copied().unwrap_or_default();
         let usable = servers.iter().filter(|server| server.available);
         let idlest = usable.map(|server| server.in_progress).min().unwrap_or(0);
-        let mut order: Vec<(usize, &Standing)> = servers.iter().enumerate().collect();
+        let mut order: Vec<(usize, &ServerStatus)> = servers.iter().enumerate().collect();
         order.sort_by_key(|(index, server)| {
             let busy = server.in_progress > idlest.saturating_add(BUSIER_MAX);
             let chosen = xxh3_64_with_seed(&index.to_le_bytes(), first);
@@ -91,7 +91,7 @@ impl Places {
 mod tests {
     use super::*;
 
-    const IDLE: Standing = Standing {
+    const IDLE: ServerStatus = ServerStatus {
         available: true,
         in_progress: 0,
     };
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn the_server_with_the_longest_beginning_goes_first() {
-        let mut places = Places::default();
+        let mut places = PrefixMap::default();
         places.note(&prompt(&['a']), 0);
         places.note(&prompt(&['a', 'b']), 1);
         places.note(&prompt(&['a', 'b', 'c']), 2);
@@ -121,12 +121,12 @@ mod tests {
 
     #[test]
     fn unknown_prompts_are_spread_and_equal_beginnings_meet() {
-        let places = Places::default();
+        let places = PrefixMap::default();
         let mut given = [0; 3];
         for number in 0..300_u32 {
             let text = number.to_string();
             let one = places.order(&beginnings(0, text.as_bytes()), &[IDLE; 3]);
-            let same = Places::default().order(&beginnings(0, text.as_bytes()), &[IDLE; 3]);
+            let same = PrefixMap::default().order(&beginnings(0, text.as_bytes()), &[IDLE; 3]);
             assert_eq!(one, same);
             given[one[0]] += 1;
         }
@@ -135,14 +135,14 @@ mod tests {
 
     #[test]
     fn who_is_away_goes_last_and_who_is_swamped_gives_way() {
-        let mut places = Places::default();
+        let mut places = PrefixMap::default();
         places.note(&prompt(&['a']), 1);
-        let away = Standing {
+        let away = ServerStatus {
             available: false,
             ..IDLE
         };
         assert_eq!(places.order(&prompt(&['a']), &[IDLE, away])[0], 0);
-        let busy = |in_progress| Standing {
+        let busy = |in_progress| ServerStatus {
             in_progress,
             ..IDLE
         };
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn what_is_remembered_is_bounded_and_the_latest_is_kept() {
-        let mut places = Places::default();
+        let mut places = PrefixMap::default();
         for number in 0..300_000_u64 {
             places.note(&[number], 0);
         }

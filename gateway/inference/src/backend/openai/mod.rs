@@ -18,8 +18,8 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_config::ModelSettings;
 use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Reply, Target};
 
-use self::affinity::{Places, Standing, beginnings};
-use self::wire::{Reader, Wrong};
+use self::affinity::{PrefixMap, ServerStatus, beginnings};
+use self::wire::{ReadError, Reader};
 use super::ModelCard;
 use crate::process::{Answer, Finish, ProcessError, Prompt, Sampling};
 
@@ -34,20 +34,20 @@ pub struct Servers {
     card: ModelCard,
     targets: Vec<Target>,
     salted: bool,
-    places: Mutex<Places>,
+    places: Mutex<PrefixMap>,
 }
 
-/// What a prompt's answer depends on.
+/// The inputs that determine a response.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct UpstreamRequest<'a> {
     pub(crate) prompt: &'a Prompt,
     pub(crate) sampling: &'a Sampling,
     /// A name for who may share prefixes with whom, which tells nothing else.
     pub(crate) salt: &'a str,
 }
 
-/// What is heard of a prompt on its way to an answer.
-pub(crate) enum Heard<'a> {
+/// Progress of a request to the model servers.
+pub(crate) enum UpstreamEvent<'a> {
     /// A server was given it, and may be reading it.
     Sent,
     /// That one did not answer, or broke off.
@@ -56,8 +56,8 @@ pub(crate) enum Heard<'a> {
     Text(&'a str),
 }
 
-/// Why a server did not answer.
-enum Halt {
+/// Why a server did not respond.
+enum AttemptError {
     /// Another one may.
     Next,
     /// None would, or none may.
@@ -102,13 +102,13 @@ impl Servers {
     /// Has a prompt answered, and tells what is heard meanwhile. Dropping the future ends the generation.
     pub(crate) async fn answer(
         &self,
-        asked: Asked<'_>,
-        heard: impl FnMut(Heard<'_>) + Send,
+        asked: UpstreamRequest<'_>,
+        heard: impl FnMut(UpstreamEvent<'_>) + Send,
     ) -> Result<Answer, ProcessError> {
         let salt = self.salted.then_some(asked.salt);
         let (route, body) = wire::request((&self.card.name, salt), asked.prompt, asked.sampling);
         let beginnings = beginnings(digest(asked.salt.as_bytes()), &text_of(asked.prompt));
-        let mut told = Told {
+        let mut told = EmittedText {
             text: String::new(),
             read: 0,
             heard,
@@ -124,20 +124,20 @@ impl Servers {
                 let path = path(target, route);
                 let call = Call::new(Method::POST, path, Deadline::NEVER).json(&body);
                 told.read = 0;
-                (told.heard)(Heard::Sent);
+                (told.heard)(UpstreamEvent::Sent);
                 let answered = ask(target, &call, &mut told).await;
                 if answered.is_err() {
-                    (told.heard)(Heard::Unanswered);
+                    (told.heard)(UpstreamEvent::Unanswered);
                 }
                 match answered {
                     Ok(answer) => {
                         self.places.lock().note(&beginnings, index);
                         return Ok(answer);
                     }
-                    Err(Halt::Final(error)) => return Err(error),
-                    Err(Halt::Next) if told.text.is_empty() => {}
-                    Err(Halt::Next) if asked.sampling.is_reproducible() => {}
-                    Err(Halt::Next) => return Err(ProcessError::Lost),
+                    Err(AttemptError::Final(error)) => return Err(error),
+                    Err(AttemptError::Next) if told.text.is_empty() => {}
+                    Err(AttemptError::Next) if asked.sampling.is_reproducible() => {}
+                    Err(AttemptError::Next) => return Err(ProcessError::Lost),
                 }
             }
         }
@@ -145,24 +145,24 @@ impl Servers {
     }
 
     fn order(&self, beginnings: &[u64]) -> Vec<usize> {
-        let standing = |target: &Target| Standing {
+        let standing = |target: &Target| ServerStatus {
             available: target.is_available(),
             in_progress: target.in_progress(),
         };
-        let servers: Vec<Standing> = self.targets.iter().map(standing).collect();
+        let servers: Vec<ServerStatus> = self.targets.iter().map(standing).collect();
         self.places.lock().order(beginnings, &servers)
     }
 }
 
-/// Text that was handed out, by one server or several.
-struct Told<F> {
+/// The text passed to the caller so far, from one server or several.
+struct EmittedText<F> {
     text: String,
     /// How much of it the present server has said.
     read: usize,
     heard: F,
 }
 
-impl<F: FnMut(Heard<'_>)> Told<F> {
+impl<F: FnMut(UpstreamEvent<'_>)> EmittedText<F> {
     /// Takes the present server's next piece; false when it says something else than was handed out.
     fn take(&mut self, piece: &str) -> bool {
         let known = self.text.get(self.read..).unwrap_or_default();
@@ -174,7 +174,7 @@ impl<F: FnMut(Heard<'_>)> Told<F> {
         let new = piece.get(common..).unwrap_or_default();
         if !new.is_empty() {
             self.text.push_str(new);
-            (self.heard)(Heard::Text(new));
+            (self.heard)(UpstreamEvent::Text(new));
         }
         true
     }
@@ -184,14 +184,14 @@ impl<F: FnMut(Heard<'_>)> Told<F> {
 async fn ask(
     target: &Target,
     call: &Call,
-    told: &mut Told<impl FnMut(Heard<'_>)>,
-) -> Result<Answer, Halt> {
+    told: &mut EmittedText<impl FnMut(UpstreamEvent<'_>)>,
+) -> Result<Answer, AttemptError> {
     let next = |error: OutboundError| match error {
         OutboundError::TooLong { .. } => {
             tracing::error!(%error, "a model's server says more than is taken from it");
-            Halt::Final(ProcessError::Lost)
+            AttemptError::Final(ProcessError::Lost)
         }
-        _ => Halt::Next,
+        _ => AttemptError::Next,
     };
     let mut reply = target.call_once(call).await.map_err(next)?;
     if !reply.status.is_success() {
@@ -220,7 +220,7 @@ async fn ask(
     }
     // A connection may end as if all were said: only the server's word for it counts.
     if reader.finish.is_none() && !reader.done {
-        return Err(failed(target, &Wrong::Form));
+        return Err(failed(target, &ReadError::Form));
     }
     let usage = reader.usage.unwrap_or_default();
     Ok(Answer {
@@ -233,35 +233,35 @@ async fn ask(
 }
 
 /// What an answer without success means: the request's own fault, or this server's.
-async fn refused(target: &Target, reply: Reply) -> Halt {
+async fn refused(target: &Target, reply: Reply) -> AttemptError {
     let status = reply.status;
     let body = reply.whole().await.unwrap_or_default();
     let reason = wire::refusal(&body);
     if matches!(status.as_u16(), 400 | 413 | 422) {
-        return Halt::Final(ProcessError::Refused { reason });
+        return AttemptError::Final(ProcessError::Refused { reason });
     }
     let (name, status) = (target.name(), status.as_u16());
     tracing::warn!(server = name, status, reason, "a model's server refused");
-    Halt::Next
+    AttemptError::Next
 }
 
-fn failed(target: &Target, wrong: &Wrong) -> Halt {
+fn failed(target: &Target, wrong: &ReadError) -> AttemptError {
     tracing::warn!(
         server = target.name(),
         ?wrong,
         "a model's server failed in its answer"
     );
-    Halt::Next
+    AttemptError::Next
 }
 
 /// Another server goes on differently: what was handed out cannot be taken back.
-fn other(target: &Target) -> Halt {
+fn other(target: &Target) -> AttemptError {
     let server = target.name();
     tracing::warn!(
         server,
         "a broken answer could not be continued: another server says something else"
     );
-    Halt::Final(ProcessError::Lost)
+    AttemptError::Final(ProcessError::Lost)
 }
 
 /// Many write the protocol's version into the address of a server, as its clients do.

@@ -155,7 +155,7 @@ async fn ask(
         stop: Vec::new(),
     };
     let prompt = Prompt::Text("hello".to_owned());
-    let asked = Asked {
+    let asked = UpstreamRequest {
         prompt: &prompt,
         sampling: &sampling,
         salt: "salt",
@@ -163,7 +163,7 @@ async fn ask(
     let mut said = String::new();
     script.heard.send_replace(0);
     let answer = servers.answer(asked, |heard| {
-        if let Heard::Text(text) = heard {
+        if let UpstreamEvent::Text(text) = heard {
             said.push_str(text);
             script.heard.send_replace(said.len());
         }

@@ -123,9 +123,9 @@ pub(super) struct Reader {
     pub(super) usage: Option<Usage>,
 }
 
-/// Why an answer cannot be read on.
+/// Why the rest of a response cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Wrong {
+pub(super) enum ReadError {
     /// It is not of this protocol.
     Form,
     /// The server says in the middle of it that it failed.
@@ -134,7 +134,7 @@ pub(super) enum Wrong {
 
 impl Reader {
     /// Takes the next bytes of an event stream, and hands out the text in them.
-    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<String, Wrong> {
+    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<String, ReadError> {
         self.rest.extend_from_slice(bytes);
         let mut text = String::new();
         let mut rest = std::mem::take(&mut self.rest);
@@ -157,10 +157,10 @@ impl Reader {
     }
 
     /// Takes one object: a chunk, or all of an answer that does not come in chunks.
-    pub(super) fn whole(&mut self, json: &[u8]) -> Result<String, Wrong> {
-        let chunk: Chunk = serde_json::from_slice(json).map_err(|_| Wrong::Form)?;
+    pub(super) fn whole(&mut self, json: &[u8]) -> Result<String, ReadError> {
+        let chunk: Chunk = serde_json::from_slice(json).map_err(|_| ReadError::Form)?;
         if let Some(error) = chunk.error {
-            return Err(Wrong::Failed(told(&error)));
+            return Err(ReadError::Failed(told(&error)));
         }
         self.usage = chunk.usage.or(self.usage);
         let Some(choice) = chunk.choices.into_iter().next() else {
@@ -249,8 +249,8 @@ mod tests {
     fn a_failure_in_the_middle_is_no_text() {
         let read = |line: &str| Reader::default().read(format!("data: {line}\n").as_bytes());
         let failed = read(r#"{"error": {"message": "out of memory", "code": 500}}"#);
-        assert_eq!(failed, Err(Wrong::Failed("out of memory".to_owned())));
-        assert_eq!(read("<html>"), Err(Wrong::Form));
+        assert_eq!(failed, Err(ReadError::Failed("out of memory".to_owned())));
+        assert_eq!(read("<html>"), Err(ReadError::Form));
     }
 
     #[test]

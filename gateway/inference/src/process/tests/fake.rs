@@ -17,7 +17,7 @@ use ultrakv_config::Rate;
 
 use super::*;
 use crate::backend::{Backend, Generation, Prefill, SealedBlock, Step};
-use crate::process::store::{CachedBlock, InDoubt, NewBlock, NewEntry};
+use crate::process::store::{CacheUnavailable, CachedBlock, NewBlock, NewEntry};
 
 pub(super) const BLOCK_TOKENS: u32 = 4;
 const WIDTH: usize = 4;
@@ -261,9 +261,9 @@ pub(super) struct FakeStore {
 }
 
 impl FakeStore {
-    fn doubt(&self) -> Result<(), InDoubt> {
+    fn doubt(&self) -> Result<(), CacheUnavailable> {
         if self.in_doubt.load(Ordering::SeqCst) {
-            Err(InDoubt("told_to"))
+            Err(CacheUnavailable("told_to"))
         } else {
             Ok(())
         }
@@ -325,7 +325,7 @@ impl Store for FakeStore {
         domain: Domain,
         chain: Vec<BlockAddress>,
         _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Vec<CachedBlock>, InDoubt>> {
+    ) -> BoxFuture<'static, Result<Vec<CachedBlock>, CacheUnavailable>> {
         let blocks = self.blocks.lock();
         let found = chain
             .iter()
@@ -339,7 +339,7 @@ impl Store for FakeStore {
         domain: Domain,
         block: NewBlock,
         _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<bool, InDoubt>> {
+    ) -> BoxFuture<'static, Result<bool, CacheUnavailable>> {
         self.puts_offered.fetch_add(1, Ordering::SeqCst);
         assert_eq!(block.payload.len(), BLOCK_BYTES);
         if let Err(doubt) = self.doubt() {
@@ -363,7 +363,7 @@ impl Store for FakeStore {
         domain: Domain,
         key: Vec<u8>,
         _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Option<Bytes>, InDoubt>> {
+    ) -> BoxFuture<'static, Result<Option<Bytes>, CacheUnavailable>> {
         let found = self.entries.lock().get(&(domain.effective, key)).cloned();
         let found = self.doubt().map(|()| found);
         async move { found }.boxed()
@@ -404,7 +404,7 @@ impl Store for FakeStore {
         domain: Domain,
         entry: NewEntry,
         _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<(), InDoubt>> {
+    ) -> BoxFuture<'static, Result<(), CacheUnavailable>> {
         let stored = self.doubt();
         if stored.is_ok() {
             self.entries

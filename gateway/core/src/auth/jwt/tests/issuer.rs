@@ -32,9 +32,9 @@ struct Signing {
     key: KeyPair,
 }
 
-/// What the issuer's server does.
+/// The state of the issuer's server.
 #[derive(Default)]
-struct Desk {
+struct IssuerState {
     /// What it publishes; none while it fails.
     keys: Mutex<Option<Value>>,
     asked: AtomicUsize,
@@ -43,7 +43,7 @@ struct Desk {
 /// An issuer that answers.
 struct Issuer {
     address: SocketAddr,
-    desk: Arc<Desk>,
+    desk: Arc<IssuerState>,
     server: JoinHandle<()>,
 }
 
@@ -75,7 +75,7 @@ impl Signing {
     }
 }
 
-async fn publish(State(desk): State<Arc<Desk>>) -> Response {
+async fn publish(State(desk): State<Arc<IssuerState>>) -> Response {
     desk.asked.fetch_add(1, Ordering::SeqCst);
     let keys = desk.keys.lock().clone();
     let answer = match keys {
@@ -100,7 +100,7 @@ impl Issuer {
     async fn open(address: SocketAddr, keys: &[&Signing]) -> Self {
         let listener = TcpListener::bind(address).await.expect("a port");
         let address = listener.local_addr().expect("its address");
-        let desk = Arc::new(Desk::default());
+        let desk = Arc::new(IssuerState::default());
         let routes = Router::new().route("/jwks.json", get(publish));
         let routes = routes.with_state(Arc::clone(&desk));
         let server = tokio::spawn(async move {
