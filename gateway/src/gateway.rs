@@ -107,7 +107,7 @@ pub struct Gateway {
 #[derive(Debug, Error)]
 pub enum StartError {
     /// An address could not be taken.
-    #[error("the {} door cannot listen on {address}: {source}", .door.name())]
+    #[error("the {} listener cannot bind {address}: {source}", .door.name())]
     Bind {
         /// Which door.
         door: Door,
@@ -118,7 +118,7 @@ pub enum StartError {
     },
     /// A door would be open to other machines without asking for tokens.
     #[error(
-        "the {} door would listen on {address}, which other machines can reach, without asking for tokens", .door.name()
+        "the {} listener would be reachable from other machines on {address} without requiring a token", .door.name()
     )]
     Exposed {
         /// Which door.
@@ -136,7 +136,7 @@ pub enum StartError {
     #[error(transparent)]
     Target(#[from] TargetError),
     /// There is neither a model nor a server that answers in its place.
-    #[error("nobody answers for the model")]
+    #[error("there is no model and no model server")]
     NoModel,
     /// The audit log could not be opened.
     #[error("cannot write the audit log {path}: {source}", path = .path.display())]
@@ -147,7 +147,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The certificates of a door were refused.
-    #[error("the {} door has no TLS: {source}", .door.name())]
+    #[error("cannot set up TLS for the {} listener: {source}", .door.name())]
     Tls {
         /// Which door.
         door: Door,
@@ -181,7 +181,7 @@ impl StartError {
     pub fn hint(&self) -> String {
         match self {
             Self::Bind { source, .. } if source.get_ref().is_some_and(|cause| cause.is::<LocalSocketError>()) => {
-                "let binary.socket be a free path of at most 107 bytes in a folder that this user may write".to_owned()
+                "set binary.socket to an unused path of at most 107 bytes, in a directory that this user can write to".to_owned()
             }
             Self::Bind { door, source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
                 format!(
@@ -201,15 +201,15 @@ impl StartError {
             Self::Exposed { door, .. } => {
                 let key = door.address_key();
                 format!(
-                    "configure auth.token_file, or let {key} be a loopback address such as 127.0.0.1"
+                    "configure auth.token_file, or set {key} to a loopback address such as 127.0.0.1"
                 )
             }
             Self::Auth(error) => error.hint().to_owned(),
-            Self::Audit { .. } => "name a file in audit.file that this user may write".to_owned(),
+            Self::Audit { .. } => "set audit.file to a file that this user can write to".to_owned(),
             Self::Tls { source, .. } => source.hint().to_owned(),
-            Self::Profile(_) => "docs/services.md tells what a profile may say".to_owned(),
+            Self::Profile(_) => "see docs/services.md for the profile format".to_owned(),
             Self::Target(error) => error.hint().to_owned(),
-            Self::NoModel => "name targets in model.servers, or let a model be loaded".to_owned(),
+            Self::NoModel => "list targets in model.servers, or load a model".to_owned(),
             Self::Actors(_) => "see the log for the actor that failed".to_owned(),
         }
     }
@@ -425,9 +425,9 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     });
     let services: BTreeMap<&'static str, OpenDoor> = services.collect();
     let http = serve(http, Door::Http, limits);
-    tracing::info!(http = %http.address(), admin = %admin.address(), "the doors are open");
+    tracing::info!(http = %http.address(), admin = %admin.address(), "the listeners are open");
     for (service, door) in &services {
-        tracing::info!(service, address = %door.address(), "a service's door is open");
+        tracing::info!(service, address = %door.address(), "a service's listener is open");
     }
     Ok(Gateway {
         http,
@@ -487,7 +487,7 @@ impl Gateway {
         if let Some(writing) = self.writing {
             writing.end().await;
         }
-        tracing::info!(finished, "the doors are closed");
+        tracing::info!(finished, "the listeners are closed");
         finished
     }
 }

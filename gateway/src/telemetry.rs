@@ -17,17 +17,17 @@ pub fn describe() {
     describe_counter!(
         "ultrakv_http_requests_total",
         Unit::Count,
-        "Requests answered, by route and status."
+        "HTTP requests completed, by route and status."
     );
     describe_histogram!(
         "ultrakv_http_request_duration_seconds",
         Unit::Seconds,
-        "Time from a request's head to the head of its answer."
+        "Time from receiving a request's headers to sending the response headers."
     );
     describe_histogram!(
         "kv_cache_request_duration_seconds",
         Unit::Seconds,
-        "Time from the head of a generating request to the head of its answer."
+        "Time from receiving a generation request's headers to sending the response headers."
     );
     describe_counter!(
         "ultrakv_connections_total",
@@ -42,17 +42,17 @@ pub fn describe() {
     describe_counter!(
         "ultrakv_connections_refused_total",
         Unit::Count,
-        "Connections refused at the cap."
+        "Connections rejected at the connection limit."
     );
     describe_counter!(
         "ultrakv_connections_evicted_total",
         Unit::Count,
-        "Idle connections closed at the cap to make room."
+        "Idle connections closed at the connection limit to admit new ones."
     );
     describe_counter!(
         "ultrakv_proofs_held_back_total",
         Unit::Count,
-        "Tokens and signatures that nobody looked at, because too many wrong ones came from their address."
+        "Tokens and signatures rejected without verification, after too many failed attempts from their address."
     );
     describe_counter!(
         "ultrakv_outbound_calls_total",
@@ -62,12 +62,12 @@ pub fn describe() {
     describe_gauge!(
         "ultrakv_outbound_circuit_open",
         Unit::Count,
-        "1 while a target keeps failing and is left alone."
+        "1 while a target's circuit breaker is open."
     );
     describe_counter!(
         "ultrakv_blocks_corrupt_total",
         Unit::Count,
-        "Blocks whose checksum did not hold when they were read; answered as missing."
+        "Blocks that failed their checksum on read and were reported as missing."
     );
     describe_counter!(
         "ultrakv_binary_requests_total",
@@ -87,7 +87,7 @@ fn describe_admission() {
     describe_counter!(
         "ultrakv_generations_refused_total",
         Unit::Count,
-        "Requests that were told at once that they would wait too long, by service and code."
+        "Requests rejected on arrival because their estimated wait was too long, by service and code."
     );
     describe_histogram!(
         "ultrakv_generation_wait_seconds",
@@ -97,11 +97,11 @@ fn describe_admission() {
     describe_histogram!(
         "ultrakv_generation_wait_foreseen_seconds",
         Unit::Seconds,
-        "Time that the same were thought to wait when they came."
+        "Wait for a generation slot, as estimated on arrival."
     );
     describe_gauge!(
         "ultrakv_generation_tokens_per_second",
-        "What one slot computed lately, of prompts (prefill) and answers (decode)."
+        "Recent speed of one generation slot, for prefill and decode."
     );
 }
 
@@ -114,12 +114,12 @@ fn describe_tasks() {
     describe_counter!(
         "ultrakv_tasks_untold_total",
         Unit::Count,
-        "Ends of tasks that could not be kept, and were told to nobody, by service."
+        "Task notifications dropped because they could not be stored, by service."
     );
     describe_counter!(
         "ultrakv_webhooks_lost_total",
         Unit::Count,
-        "Ends of tasks that nobody was told of, because too many messages wait, by service."
+        "Webhook messages dropped because the delivery queue was full, by service."
     );
 }
 

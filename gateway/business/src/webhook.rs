@@ -73,46 +73,46 @@ pub struct Webhooks {
     registry: Registry,
 }
 
-/// What became of the messages about one service's tasks.
+/// The delivery status of the webhook messages for one service's tasks.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct WebhookReport {
     /// The service.
     #[schema(example = "bul")]
     service: String,
-    /// The target that the settings have told.
+    /// The target that is configured in the settings.
     #[schema(example = "hooks")]
     target: Option<String>,
-    /// Webhooks that callers registered, the oldest first.
+    /// Webhooks registered by callers, oldest first.
     registered: Vec<RegisteredReport>,
-    /// Messages that wait or are being sent.
+    /// Messages that are queued or being sent.
     waiting: usize,
-    /// Messages that were taken.
+    /// Messages that the receiver accepted.
     delivered: u64,
-    /// Messages that were given up.
+    /// Messages whose delivery was abandoned.
     failed: u64,
-    /// The newest, the last one first.
+    /// The most recent deliveries, newest first.
     deliveries: Vec<DeliveryReport>,
 }
 
 /// A webhook that a caller registered.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 struct RegisteredReport {
-    /// Its name, by which it is removed.
+    /// The webhook's id, used to remove it.
     #[schema(example = "0198f7a0-0000-7000-8000-0000000000ab")]
     webhook_id: String,
-    /// Where messages are sent to, without what stands behind a `?`: that may be a secret of the caller's.
+    /// The destination URL without its query string, which may contain a secret.
     url: String,
-    /// Who asked for it.
+    /// The identity that registered it.
     #[schema(example = "token ci")]
     created_by: String,
-    /// Since when it is told.
+    /// When it was registered.
     created_at: String,
 }
 
-/// What became of one message.
+/// The delivery status of one message.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 struct DeliveryReport {
-    /// Its `webhook-id`: the task that it tells of, or a name of its own where a registered webhook is told.
+    /// The message's `webhook-id`: the task's id, or a separate id if the message is for a registered webhook.
     #[schema(example = "0198f7a0-0000-7000-8000-0000000000ab")]
     id: String,
     /// The registered webhook that it is for.
@@ -120,14 +120,14 @@ struct DeliveryReport {
     /// What happened to the task.
     #[schema(example = "task.completed")]
     event: String,
-    /// `queued` while it waits to be sent, also again; `running` while it is sent; `completed`, `failed`.
+    /// `queued` (also between retries), `running` while being sent, `completed` or `failed`.
     #[schema(example = "completed")]
     status: &'static str,
-    /// How often it was sent.
+    /// The number of delivery attempts.
     attempts: u32,
-    /// When it is sent again, as RFC 3339 writes it.
+    /// The time of the next attempt, in RFC 3339 format.
     next_attempt_at: Option<String>,
-    /// Why it was not taken the last time.
+    /// Why the last attempt failed.
     last_error: Option<String>,
 }
 
@@ -344,7 +344,7 @@ impl Webhooks {
         };
         match store.create_as(service, id, new, deadline).await {
             Err(TaskError::Full) => {
-                tracing::error!(service, to = ?order.to, message = %id, "nobody is told of a task's end: too many messages wait");
+                tracing::error!(service, to = ?order.to, message = %id, "dropped a webhook message: the delivery queue is full");
                 metrics::counter!(LOST, "service" => service.to_owned()).increment(1);
                 Ok(())
             }

@@ -23,32 +23,32 @@ use crate::stats::ratio;
 /// How long a service's actor may take to answer. It only counts, so this is long, even where the machine is busy.
 const STATS_WITHIN: Duration = Duration::from_secs(5);
 
-/// What one service asked for and got, since its actor started.
+/// One service's request statistics since its actor started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ServiceStats {
-    /// Requests that ended.
+    /// Finished inference requests.
     pub requests: u64,
-    /// Of these, answered by a whole cached answer.
+    /// Of these, served from the response cache.
     pub response_hits: u64,
-    /// Of these, continued from a cached prefix.
+    /// Of these, served with a cached prefix.
     pub prefix_hits: u64,
-    /// Of these, without an answer.
+    /// Of these, failed.
     pub errors: u64,
     /// Prompt tokens that did not have to be computed.
     pub tokens_reused: u64,
-    /// Prompt tokens that had to be.
+    /// Prompt tokens that were computed.
     pub tokens_computed: u64,
     /// Tokens generated for this service.
     pub tokens_generated: u64,
-    /// Requests to the routes of the service's own profile that ended.
+    /// Finished requests to the routes of the service's profile.
     pub asked: u64,
-    /// Of these, refused, because they were wrong or the service was busy.
+    /// Of these, rejected because they were invalid or the service was busy.
     pub refused: u64,
-    /// Of these, failed by a fault of the server.
+    /// Of these, failed with a server error.
     pub failed: u64,
-    /// How long they took together, in microseconds.
+    /// Their total duration, in microseconds.
     pub asked_us: u64,
-    /// Good answers by route.
+    /// Successful responses by route.
     pub routes: BTreeMap<&'static str, u64>,
 }
 
@@ -155,7 +155,7 @@ impl Services {
         };
         let place = Arc::clone(&terms.free).try_acquire_owned();
         let (admitted, places_free) = (place.is_ok(), terms.free.available_permits());
-        tracing::debug!(target: ROUTE, service, admitted, places_free, "a service is asked");
+        tracing::debug!(target: ROUTE, service, admitted, places_free, "service request received");
         place.map(Some).map_err(|_full| terms.places_max)
     }
 

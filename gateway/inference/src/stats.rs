@@ -90,8 +90,8 @@ impl Figures {
             ok: shards.is_some(),
             entries_only: false,
             detail: match &shards {
-                Some(shards) => format!("{} shards answer", shards.len()),
-                None => "the shards did not answer in time".to_owned(),
+                Some(shards) => format!("{} shards respond", shards.len()),
+                None => "the shards did not respond in time".to_owned(),
             },
         });
         let draining = sources.draining.is_cancelled();
@@ -102,7 +102,7 @@ impl Figures {
             detail: if draining {
                 "the node is stopping"
             } else {
-                "the doors are open"
+                "the listeners are open"
             }
             .to_owned(),
         });

@@ -34,12 +34,12 @@ pub(crate) fn cache() -> OpenApiRouter<AppState> {
         .routes(routes!(self_test::test))
 }
 
-/// Figures of the cache and of the process path.
+/// Returns cache and inference statistics.
 #[utoipa::path(
     get,
     path = "/api/v1/kv-cache/stats",
     tag = "cache",
-    responses((status = 200, description = "The figures since the node started.", body = StatsAnswer)),
+    responses((status = 200, description = "Statistics since the node started.", body = StatsAnswer)),
 )]
 async fn stats(
     State(state): State<AppState>,
@@ -49,7 +49,7 @@ async fn stats(
     if figures.shards.is_none() {
         return Err(Problem::unavailable(
             "shards_silent",
-            "the shards did not answer in time",
+            "the shards did not respond in time",
         ));
     }
     let service = state.processor.services().stats(&caller.service).await;
@@ -58,13 +58,13 @@ async fn stats(
 
 /// Clears the caller's cache.
 ///
-/// Everything that the caller's service stored, blocks and answers, can no longer be found. Services of one share group have one
-/// cache, and it is cleared for all of them.
+/// All blocks and responses that the caller's service stored become unreachable. The services of a share group have one cache, so
+/// it is cleared for all of them.
 #[utoipa::path(
     post,
     path = "/api/v1/kv-cache/clear",
     tag = "cache",
-    responses((status = 200, description = "What was dropped.", body = ClearAnswer)),
+    responses((status = 200, description = "Counts of the deleted blocks and entries.", body = ClearAnswer)),
 )]
 async fn clear(
     State(state): State<AppState>,
@@ -81,14 +81,14 @@ async fn clear(
     Ok(Json(ClearAnswer::from(report)))
 }
 
-/// Health of the cache in the documented shape.
+/// Returns a detailed health report of the cache.
 #[utoipa::path(
     get,
     path = "/api/v1/kv-cache/health",
     tag = "cache",
     responses(
-        (status = 200, description = "The node can serve.", body = HealthAnswer),
-        (status = 503, description = "It cannot; `checks` says why.", body = HealthAnswer),
+        (status = 200, description = "The node is healthy.", body = HealthAnswer),
+        (status = 503, description = "The node is unhealthy; `checks` says why.", body = HealthAnswer),
     ),
 )]
 async fn cache_health(State(state): State<AppState>) -> (StatusCode, Json<HealthAnswer>) {
@@ -96,14 +96,14 @@ async fn cache_health(State(state): State<AppState>) -> (StatusCode, Json<Health
     (status(&figures), Json(HealthAnswer::from(&figures)))
 }
 
-/// Health in one word, for load balancers.
+/// Returns a one-word health status, for load balancers.
 #[utoipa::path(
     get,
     path = "/health",
     tag = "cache",
     responses(
-        (status = 200, description = "The node can serve.", body = ShortHealth),
-        (status = 503, description = "It cannot.", body = ShortHealth),
+        (status = 200, description = "The node is healthy.", body = ShortHealth),
+        (status = 503, description = "The node is unhealthy.", body = ShortHealth),
     ),
 )]
 async fn health(State(state): State<AppState>) -> (StatusCode, Json<ShortHealth>) {
@@ -116,14 +116,14 @@ async fn health(State(state): State<AppState>) -> (StatusCode, Json<ShortHealth>
     )
 }
 
-/// The same as `/health`, where the original documents it too.
+/// An alias of `/health`, for compatibility.
 #[utoipa::path(
     get,
     path = "/health/test",
     tag = "cache",
     responses(
-        (status = 200, description = "The node can serve.", body = ShortHealth),
-        (status = 503, description = "It cannot.", body = ShortHealth),
+        (status = 200, description = "The node is healthy.", body = ShortHealth),
+        (status = 503, description = "The node is unhealthy.", body = ShortHealth),
     ),
 )]
 async fn health_test(state: State<AppState>) -> (StatusCode, Json<ShortHealth>) {

@@ -37,7 +37,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(outbound))
 }
 
-/// Health in a word.
+/// A one-word health status.
 #[derive(Debug, Serialize, ToSchema)]
 struct Word {
     /// `alive`, `healthy` or `unhealthy`.
@@ -48,19 +48,19 @@ struct Word {
 /// Readiness.
 #[derive(Debug, Serialize, ToSchema)]
 struct Readiness {
-    /// `ready`; `degraded`: blocks are served and entries are not, for want of a quorum; `draining`: it still serves and is
-    /// about to stop; or `not_ready`.
+    /// `ready`; `degraded` (no quorum, so blocks are served but entries are not); `draining` (still serving, but about to stop);
+    /// or `not_ready`.
     #[schema(example = "ready")]
     status: &'static str,
     /// What was checked; only with `?verbose`, or when a check fails.
     #[serde(skip_serializing_if = "Option::is_none")]
     checks: Option<Vec<CheckAnswer>>,
-    /// Settings that do not do what they say; only with `?verbose`.
+    /// Configuration warnings; only with `?verbose`.
     #[serde(skip_serializing_if = "Option::is_none")]
     warnings: Option<Vec<WarningAnswer>>,
 }
 
-/// A setting that does not do what it says.
+/// A warning about a setting that does not have its stated effect.
 #[derive(Debug, Serialize, ToSchema)]
 struct WarningAnswer {
     /// The stable code of this kind of warning.
@@ -68,7 +68,7 @@ struct WarningAnswer {
     code: &'static str,
     /// The setting.
     key: String,
-    /// Where it was written.
+    /// Where the setting was defined.
     origin: String,
     /// What does not happen, and what happens instead.
     message: String,
@@ -76,7 +76,7 @@ struct WarningAnswer {
     hint: Option<String>,
 }
 
-/// What runs here.
+/// The program's name and version.
 #[derive(Debug, Serialize, ToSchema)]
 struct VersionAnswer {
     /// The name of the program.
@@ -89,15 +89,15 @@ struct VersionAnswer {
     node: String,
 }
 
-/// What the node is and what it is doing.
+/// The node's status.
 #[derive(Debug, Serialize, ToSchema)]
 struct StatusAnswer {
     /// The cluster as this node sees it.
     #[schema(value_type = Object)]
     cluster: ultrakv_cluster::ClusterStatus,
-    /// The model that answers.
+    /// The served model.
     model: ModelAnswer,
-    /// How blocks are evicted.
+    /// The eviction policy.
     #[schema(example = "adaptive")]
     policy: String,
     /// Tokens in one block.
@@ -108,20 +108,20 @@ struct StatusAnswer {
     limit_bytes: u64,
     /// Seconds since the gateway started.
     uptime_seconds: f64,
-    /// Whether the node is on its way out.
+    /// Whether the node is shutting down.
     draining: bool,
-    /// How many settings do not do what they say; `/readyz?verbose` lists them.
+    /// The number of configuration warnings; `/readyz?verbose` lists them.
     warnings: usize,
 }
 
-/// The model that answers.
+/// The served model.
 #[derive(Debug, Serialize, ToSchema)]
 struct ModelAnswer {
     /// Its name.
     name: String,
-    /// Its weights; null where servers of others answer.
+    /// Its parameter count; null if external servers run the model.
     parameters: Option<u64>,
-    /// Tokens that fit into its context, where that is known.
+    /// Its context length in tokens, if known.
     context_tokens: Option<usize>,
     /// Whether it is the seeded reference model, whose text has no meaning.
     reference: bool,
@@ -135,22 +135,22 @@ struct ActorsAnswer {
     actors: Vec<ActorInfo>,
 }
 
-/// The process answers. Says nothing about whether it can serve.
+/// Liveness probe: the process responds. This does not imply readiness.
 #[utoipa::path(get, path = "/livez", tag = "health",
     responses((status = 200, description = "The process is alive.", body = Word)))]
 async fn livez() -> Json<Word> {
     Json(Word { status: "alive" })
 }
 
-/// Whether the node can serve.
+/// Readiness probe: whether the node can serve requests.
 #[utoipa::path(get, path = "/readyz", tag = "health",
     params(
-        ("verbose" = Option<String>, Query, description = "Lists the checks and the warnings about settings."),
-        ("degraded" = Option<String>, Query, description = "`ok`: a degraded node, which serves blocks only, is answered 200 too."),
+        ("verbose" = Option<String>, Query, description = "Also lists the checks and the configuration warnings."),
+        ("degraded" = Option<String>, Query, description = "With `ok`, a degraded node, which serves only blocks, also returns 200."),
     ),
     responses(
-        (status = 200, description = "It can.", body = Readiness),
-        (status = 503, description = "It cannot, or not everything; `checks` says why.", body = Readiness),
+        (status = 200, description = "The node is ready.", body = Readiness),
+        (status = 503, description = "The node is not ready, or is degraded; `checks` says why.", body = Readiness),
     ))]
 async fn readyz(
     State(state): State<AppState>,
@@ -173,21 +173,21 @@ async fn readyz(
     (status_code(serves), Json(answer))
 }
 
-/// The same as `/readyz`, in a word.
+/// Returns the result of `/readyz` as a one-word status.
 #[utoipa::path(get, path = "/healthz", tag = "health",
     responses(
-        (status = 200, description = "The node can serve.", body = Word),
-        (status = 503, description = "It cannot.", body = Word),
+        (status = 200, description = "The node is healthy.", body = Word),
+        (status = 503, description = "The node is unhealthy.", body = Word),
     ))]
 async fn healthz(state: State<AppState>) -> (StatusCode, Json<Word>) {
     health(state).await
 }
 
-/// The same as `/readyz`, in a word.
+/// Returns the result of `/readyz` as a one-word status.
 #[utoipa::path(get, path = "/health", tag = "health",
     responses(
-        (status = 200, description = "The node can serve.", body = Word),
-        (status = 503, description = "It cannot.", body = Word),
+        (status = 200, description = "The node is healthy.", body = Word),
+        (status = 503, description = "The node is unhealthy.", body = Word),
     ))]
 async fn health(State(state): State<AppState>) -> (StatusCode, Json<Word>) {
     let ready = Figures::gather(&state.stats).await.ready();
@@ -199,23 +199,23 @@ async fn health(State(state): State<AppState>) -> (StatusCode, Json<Word>) {
     )
 }
 
-/// Every figure, for Prometheus.
+/// Returns all metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "metrics",
-    responses((status = 200, description = "Prometheus' text format.", content_type = "text/plain", body = String)))]
+    responses((status = 200, description = "Metrics in the Prometheus text format.", content_type = "text/plain", body = String)))]
 async fn metrics(State(state): State<AppState>, _caller: Caller) -> impl IntoResponse {
     let figures = Figures::gather(&state.stats).await;
     let text = telemetry::render(&state.recorded.render(), &figures);
     ([(header::CONTENT_TYPE, telemetry::TEXT_FORMAT)], text)
 }
 
-/// The figures that matter first, in one line.
+/// Returns the key metrics in one line.
 #[utoipa::path(get, path = "/metrics/summary", tag = "metrics",
-    responses((status = 200, description = "One line for people.", content_type = "text/plain", body = String)))]
+    responses((status = 200, description = "A one-line, human-readable summary.", content_type = "text/plain", body = String)))]
 async fn metrics_summary(State(state): State<AppState>, _caller: Caller) -> String {
     telemetry::summary(&Figures::gather(&state.stats).await)
 }
 
-/// What runs here.
+/// Returns the program's name and version.
 #[utoipa::path(get, path = "/version", tag = "node",
     responses((status = 200, description = "Name and version.", body = VersionAnswer)))]
 async fn version(State(state): State<AppState>, _caller: Caller) -> Json<VersionAnswer> {
@@ -226,7 +226,7 @@ async fn version(State(state): State<AppState>, _caller: Caller) -> Json<Version
     })
 }
 
-/// What the node is and what it is doing.
+/// Returns the node's status: cluster, model and memory.
 #[utoipa::path(get, path = "/status", tag = "node",
     responses((status = 200, description = "The cluster, the model and memory.", body = StatusAnswer)))]
 async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusAnswer> {
@@ -260,9 +260,9 @@ async fn actors(State(state): State<AppState>, _caller: Caller) -> Json<ActorsAn
     })
 }
 
-/// What this node fetched from others before it was asked for: by source, with accuracy, coverage, timeliness and waste.
+/// Returns this node's prefetch statistics by source: accuracy, coverage, timeliness and waste.
 #[utoipa::path(get, path = "/v1/prefetch", tag = "node",
-    responses((status = 200, description = "The figures since the prefetch actor's present life began.", body = Object)))]
+    responses((status = 200, description = "Statistics since the prefetch actor last started.", body = Object)))]
 async fn prefetch(State(state): State<AppState>, _caller: Caller) -> Json<PrefetchReport> {
     Json(state.cluster.prefetch().report())
 }
@@ -274,7 +274,7 @@ struct OutboundAnswer {
     targets: Vec<TargetReport>,
 }
 
-/// How the servers that this node calls are doing: their circuits, calls and failures.
+/// Returns the status of the servers that this node calls: circuit breakers, calls and failures.
 #[utoipa::path(get, path = "/v1/outbound", tag = "node",
     responses((status = 200, description = "Every configured target.", body = OutboundAnswer)))]
 async fn outbound(State(state): State<AppState>, _caller: Caller) -> Json<OutboundAnswer> {

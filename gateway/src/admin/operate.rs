@@ -79,7 +79,7 @@ async fn look_aside<A: IntoResponse>(
     looked.await.map_err(|_panicked| Problem::internal("panic"))
 }
 
-/// What every member says of itself at this moment, this node first; and why, of those that said nothing.
+/// Returns a current report from every member, this node first, or the reason why a member gave none.
 #[utoipa::path(get, path = "/v1/cluster/nodes", tag = "cluster",
     responses((status = 200, description = "A report for each member.", body = Object)))]
 async fn nodes(State(state): State<AppState>, _caller: Caller) -> Answer<NodesAnswer> {
@@ -89,17 +89,17 @@ async fn nodes(State(state): State<AppState>, _caller: Caller) -> Answer<NodesAn
     })
 }
 
-/// Where the slots are, and where the plan wants them.
+/// Returns the current and the planned assignment of slots.
 #[utoipa::path(get, path = "/v1/cluster/layout", tag = "cluster",
-    responses((status = 200, description = "Each member's part.", body = LayoutAnswer)))]
+    responses((status = 200, description = "Each member's share of the slots.", body = LayoutAnswer)))]
 async fn layout(State(state): State<AppState>, _caller: Caller) -> Result<Response, Problem> {
     let look = |cluster: &ClusterHandle| Answer(LayoutAnswer::from(cluster.layout()));
     look_aside(state, look).await
 }
 
-/// The jobs that are remembered, newest first.
+/// Lists the recent jobs, newest first.
 #[utoipa::path(get, path = "/v1/cluster/jobs", tag = "cluster",
-    responses((status = 200, description = "Those that move slots and those that are over.", body = JobsAnswer)))]
+    responses((status = 200, description = "Running and finished jobs.", body = JobsAnswer)))]
 async fn jobs(State(state): State<AppState>, _caller: Caller) -> Answer<JobsAnswer> {
     Answer(state.cluster.jobs().into())
 }
@@ -108,8 +108,8 @@ async fn jobs(State(state): State<AppState>, _caller: Caller) -> Answer<JobsAnsw
 #[utoipa::path(get, path = "/v1/cluster/jobs/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The job's id, 32 hexadecimal digits.")),
     responses(
-        (status = 200, description = "The job as it stands.", body = JobAnswer),
-        (status = 404, description = "No such job is remembered.", content_type = "application/problem+json",
+        (status = 200, description = "The job's current state.", body = JobAnswer),
+        (status = 404, description = "The job is unknown.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn job(
@@ -120,14 +120,14 @@ async fn job(
     Ok(Answer(state.cluster.job(id)?.into()))
 }
 
-/// Asks a job to end: a rebalance stops where it is, a join or a drain is undone.
+/// Cancels a job. A rebalance stops where it is; a join or a drain is rolled back.
 #[utoipa::path(post, path = "/v1/cluster/jobs/{id}/cancel", tag = "cluster",
     params(("id" = String, Path, description = "The job's id, 32 hexadecimal digits.")),
     responses(
         (status = 200, description = "The job, which is ending or has ended.", body = JobAnswer),
-        (status = 404, description = "No such job is remembered.", content_type = "application/problem+json",
+        (status = 404, description = "The job is unknown.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "The job is over.", content_type = "application/problem+json",
+        (status = 409, description = "The job has already ended.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn job_cancel(
@@ -141,15 +141,15 @@ async fn job_cancel(
     Ok(Answer(job.into()))
 }
 
-/// Changes how fast a job moves.
+/// Changes a job's transfer rate limit.
 #[utoipa::path(post, path = "/v1/cluster/jobs/{id}/throttle", tag = "cluster",
     params(("id" = String, Path, description = "The job's id, 32 hexadecimal digits.")),
     request_body = ThrottleBody,
     responses(
         (status = 200, description = "The job with its new throttle.", body = JobAnswer),
-        (status = 404, description = "No such job is remembered.", content_type = "application/problem+json",
+        (status = 404, description = "The job is unknown.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "The job is over.", content_type = "application/problem+json",
+        (status = 409, description = "The job has already ended.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn job_throttle(
@@ -165,12 +165,12 @@ async fn job_throttle(
     Ok(Answer(job.into()))
 }
 
-/// Begins to spread the slots as the members' capacities say.
+/// Starts redistributing the slots in proportion to the members' capacities.
 #[utoipa::path(post, path = "/v1/cluster/rebalance", tag = "cluster",
     request_body = Option<RebalanceBody>,
     responses(
-        (status = 202, description = "The job that does it.", body = JobAnswer),
-        (status = 409, description = "It cannot be done now; `code` says why.", content_type = "application/problem+json",
+        (status = 202, description = "The rebalance job.", body = JobAnswer),
+        (status = 409, description = "A rebalance is not possible now; `code` says why.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn rebalance(
@@ -180,19 +180,19 @@ async fn rebalance(
     JsonOrDefault(body): JsonOrDefault<RebalanceBody>,
 ) -> Result<(StatusCode, Answer<JobAnswer>), Problem> {
     let job = state.cluster.rebalance(body.throttle(), deadline).await?;
-    tracing::info!(job = %job.id, "a rebalance was ordered");
+    tracing::info!(job = %job.id, "a rebalance was requested");
     Ok((StatusCode::ACCEPTED, Answer(job.into())))
 }
 
-/// Begins to give a member's slots to the others; with `leave` it is no longer a member afterwards.
+/// Starts moving a member's slots to the others. With `leave`, the member then leaves the cluster.
 #[utoipa::path(post, path = "/v1/nodes/{id}/drain", tag = "cluster",
     params(("id" = String, Path, description = "The member's id, 32 hexadecimal digits.")),
     request_body = Option<DrainBody>,
     responses(
-        (status = 202, description = "The job that does it.", body = JobAnswer),
+        (status = 202, description = "The drain job.", body = JobAnswer),
         (status = 404, description = "There is no such member.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "It cannot be done now; `code` says why.", content_type = "application/problem+json",
+        (status = 409, description = "A drain is not possible now; `code` says why.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn drain(
@@ -204,18 +204,18 @@ async fn drain(
 ) -> Result<(StatusCode, Answer<JobAnswer>), Problem> {
     let (leave, throttle) = (body.leave, body.throttle());
     let job = state.cluster.drain(node, leave, throttle, deadline).await?;
-    tracing::info!(%node, leave, job = %job.id, "a drain was ordered");
+    tracing::info!(%node, leave, job = %job.id, "a drain was requested");
     Ok((StatusCode::ACCEPTED, Answer(job.into())))
 }
 
-/// Lets a drained member leave the cluster.
+/// Removes a drained member from the cluster.
 #[utoipa::path(post, path = "/v1/nodes/{id}/leave", tag = "cluster",
     params(("id" = String, Path, description = "The member's id, 32 hexadecimal digits.")),
     responses(
-        (status = 200, description = "The layout without it.", body = LayoutAnswer),
+        (status = 200, description = "The layout without the member.", body = LayoutAnswer),
         (status = 404, description = "There is no such member.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "It is not drained, or the last.", content_type = "application/problem+json",
+        (status = 409, description = "The member is not drained, or is the last one.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn leave(
@@ -229,14 +229,14 @@ async fn leave(
     Ok(Answer(layout.into()))
 }
 
-/// Takes a member that is down, and will not come back, out of the cluster. What only it held is lost.
+/// Removes a member that is permanently down. Data that only this member held is lost.
 #[utoipa::path(post, path = "/v1/nodes/{id}/forget", tag = "cluster",
     params(("id" = String, Path, description = "The member's id, 32 hexadecimal digits.")),
     responses(
-        (status = 200, description = "The layout without it.", body = LayoutAnswer),
+        (status = 200, description = "The layout without the member.", body = LayoutAnswer),
         (status = 404, description = "There is no such member.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "It is not down.", content_type = "application/problem+json",
+        (status = 409, description = "The member is not down.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn forget(
@@ -250,12 +250,12 @@ async fn forget(
     Ok(Answer(layout.into()))
 }
 
-/// Asks members for admission of this very node to their cluster.
+/// Joins this node to the cluster of the given members.
 #[utoipa::path(post, path = "/v1/node/join", tag = "cluster",
     request_body = JoinBody,
     responses(
-        (status = 200, description = "The node is a member; `job` gives it its slots.", body = JoinAnswer),
-        (status = 409, description = "It cannot join; `code` says why.", content_type = "application/problem+json",
+        (status = 200, description = "The node is a member; `job` moves slots to it.", body = JoinAnswer),
+        (status = 409, description = "The node cannot join; `code` says why.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn join(

@@ -21,47 +21,48 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(pages))
 }
 
-/// How blocks lie in the pages of a node.
+/// The page usage of a node.
 #[derive(Debug, Serialize, ToSchema)]
 struct PagesAnswer {
-    /// Bytes of a page.
+    /// The page size in bytes.
     page_bytes: u32,
     /// Each shard.
     shards: Vec<ShardPagesAnswer>,
 }
 
-/// How blocks lie in the pages of a shard.
+/// The page usage of a shard.
 #[derive(Debug, Serialize, ToSchema)]
 struct ShardPagesAnswer {
-    /// Which shard.
+    /// The shard's index.
     shard: usize,
     /// Pages that blocks and writers hold.
     used_pages: u64,
-    /// Bytes of payloads over the bytes of the pages that blocks hold; the rest is what their last pages have left. Null without blocks.
+    /// Payload bytes divided by the bytes of the blocks' pages; the remainder is unused space in their last pages. Null without
+    /// blocks.
     #[schema(example = 0.97)]
     occupancy: Option<f64>,
     /// Blocks.
     blocks: u64,
-    /// Those of them that lie in several pieces: readers copy them together, until they are put into one.
+    /// Blocks whose pages are not contiguous. Reads copy them until they are compacted.
     scattered_blocks: u64,
-    /// Pages of arenas that nobody holds. They take no memory beyond the budget.
+    /// Unused arena pages. They take no memory beyond the budget.
     free_pages: u64,
-    /// The part of them that is not in the longest piece: 0 when all are together, near 1 when they are scattered. Null without any.
+    /// The fraction of free pages outside the longest free range: 0 if contiguous, near 1 if scattered. Null without free pages.
     #[schema(example = 0.1)]
     fragmentation: Option<f64>,
-    /// Sequences that were looked at: blocks that no other follows here, each with those that lead to it.
+    /// Sequences examined. A sequence is a block without children in this shard, together with its ancestors.
     sequences: u64,
-    /// Blocks that these sequences use, each counted once a sequence, over the blocks that they are. 1 when nothing is shared; null
-    /// without sequences.
+    /// The total length of these sequences divided by their distinct blocks: 1 if nothing is shared, null without sequences.
     #[schema(example = 3.2)]
     sharing: Option<f64>,
 }
 
-/// How blocks lie in the pages of every shard of this node, and what sequences share.
+/// Returns the page usage and block sharing of every shard of this node.
 ///
-/// Runs of a chain lie in different shards, so `sharing` is that of runs; of many sequences a part is looked at, evenly taken.
+/// A chain's runs are in different shards, so `sharing` is measured over runs. If there are many sequences, an evenly spaced
+/// sample is examined.
 #[utoipa::path(get, path = "/v1/pages", tag = "policy",
-    responses((status = 200, description = "A report of each shard.", body = PagesAnswer)))]
+    responses((status = 200, description = "A report for each shard.", body = PagesAnswer)))]
 async fn pages(
     State(state): State<AppState>,
     _caller: Caller,

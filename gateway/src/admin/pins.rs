@@ -27,11 +27,11 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(pins, pin, unpin))
 }
 
-/// Blocks by the names that their service gave them.
+/// Blocks, identified by the names that their service gave them.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct PinBody {
-    /// Whose names they are; `default` when absent.
+    /// The service that the names belong to; `default` if omitted.
     service: Option<String>,
     /// The salt that separates names inside the service.
     salt: Option<String>,
@@ -40,25 +40,25 @@ struct PinBody {
     keys: Vec<String>,
 }
 
-/// What became of each pin.
+/// The result of each pin.
 #[derive(Debug, Serialize, ToSchema)]
 struct PinAnswer {
-    /// For each key: `pinned`, `absent` (no node has the block), or `no_room` (the service's quota for pins, or the holders'
-    /// room for them, is full).
+    /// For each key: `pinned`, `absent` (no node has the block), or `no_room` (the service's pin quota, or the pin capacity of
+    /// the nodes that hold the block, is exhausted).
     pins: Vec<&'static str>,
 }
 
-/// How many pins ended.
+/// The result of unpinning.
 #[derive(Debug, Serialize, ToSchema)]
 struct UnpinAnswer {
-    /// Blocks that were pinned and are not any more.
+    /// The number of blocks that were unpinned.
     unpinned: usize,
 }
 
 /// Every hard pin.
 #[derive(Debug, Serialize, ToSchema)]
 struct PinsAnswer {
-    /// By whose they are, then by key.
+    /// The pins, ordered by owner and then by key.
     #[schema(value_type = Vec<Object>)]
     pins: Vec<ultrakv_cluster::PinReport>,
 }
@@ -91,22 +91,22 @@ impl PinBody {
     }
 }
 
-/// Every hard pin of the cluster.
+/// Lists the cluster's hard pins.
 #[utoipa::path(get, path = "/v1/pins", tag = "cluster",
-    responses((status = 200, description = "Whose block, its key, its bytes, and since when.", body = PinsAnswer)))]
+    responses((status = 200, description = "Each pin's owner, key, size and creation time.", body = PinsAnswer)))]
 async fn pins(State(state): State<AppState>, _caller: Caller) -> Answer<PinsAnswer> {
     Answer(PinsAnswer {
         pins: state.cluster.pins(),
     })
 }
 
-/// Keeps blocks on every node that has them, or gets them later, until they are unpinned or their service is purged.
+/// Pins blocks on every node that has them or receives them later, until they are unpinned or their service is purged.
 #[utoipa::path(put, path = "/v1/pins", tag = "cluster", request_body = PinBody,
     responses(
-        (status = 200, description = "What became of each.", body = PinAnswer),
+        (status = 200, description = "The result for each key.", body = PinAnswer),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "The cluster refuses it; `code` says why.", content_type = "application/problem+json",
+        (status = 409, description = "The cluster rejected the change; `code` says why.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn pin(
@@ -128,13 +128,13 @@ async fn pin(
     }))
 }
 
-/// Lets pinned blocks go. They stay until something else needs their room.
+/// Unpins blocks. They stay cached until they are evicted.
 #[utoipa::path(delete, path = "/v1/pins", tag = "cluster", request_body = PinBody,
     responses(
-        (status = 200, description = "How many were pinned.", body = UnpinAnswer),
+        (status = 200, description = "The number of blocks that were unpinned.", body = UnpinAnswer),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "The cluster refuses it; `code` says why.", content_type = "application/problem+json",
+        (status = 409, description = "The cluster rejected the change; `code` says why.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn unpin(

@@ -63,13 +63,14 @@ enum Kind {
     Entry,
 }
 
-/// The policy of every shard of this node: its figures, its classes, and the blocks that would go next, and why.
+/// Returns each local shard's eviction policy: its statistics, its classes, and the next blocks to be evicted, with reasons.
 ///
-/// The blocks are the leaves that would go if nothing changed, the first to go first; what becomes a leaf only as others go is not among
-/// them. `adaptive` draws candidates by chance, so it tells the lowest of what earlier draws left and of the first 4 096 leaves.
+/// The listed blocks are the leaves that would be evicted if nothing changed, in eviction order. Blocks that would become leaves
+/// only after those evictions are not listed. `adaptive` samples candidates at random, so it lists the lowest scores among the
+/// candidates left from earlier samples and the first 4 096 leaves.
 #[utoipa::path(get, path = "/v1/policy", tag = "policy",
-    params(("next" = Option<usize>, Query, maximum = 256, description = "Blocks told of each shard; 16 when absent.")),
-    responses((status = 200, description = "A report of each shard.", body = PolicyAnswer)))]
+    params(("next" = Option<usize>, Query, maximum = 256, description = "Eviction candidates to list per shard; 16 by default.")),
+    responses((status = 200, description = "A report for each shard.", body = PolicyAnswer)))]
 async fn policy(
     State(state): State<AppState>,
     _caller: Caller,
@@ -78,9 +79,9 @@ async fn policy(
 ) -> Result<Json<PolicyAnswer>, Problem> {
     let next = params.next.unwrap_or(NEXT_DEFAULT);
     if next > NEXT_MAX {
-        let told = format!("at most {NEXT_MAX} blocks of each shard are told, not {next}");
+        let told = format!("at most {NEXT_MAX} blocks per shard can be listed, not {next}");
         return Err(Problem::bad_request("next_invalid", told)
-            .hint("ask for fewer")
+            .hint("request fewer blocks")
             .param("next"));
     }
     let reports = state.cluster.policies(next, deadline).await?;
@@ -88,20 +89,21 @@ async fn policy(
     Ok(Json(PolicyAnswer::new(&state.settings, &homes, reports)))
 }
 
-/// How a block or an entry stands: its class, its score, the numbers behind it, and why it stays or may go.
+/// Explains the eviction status of a block or an entry: its class, its score, the score's inputs, and whether it is evictable.
 ///
-/// `key` is a block's key, 64 hexadecimal digits, as `/v1/policy` lists them; or the name of a block or an entry of a service, the
-/// block first where there are both. Of an entry only its class is known, wherever it is, and looking at it counts as a use.
+/// `key` is either a block's key (64 hexadecimal digits, as listed by `/v1/policy`) or the name of a service's block or entry. If
+/// both have that name, the block is used. An entry is found on any node, but only its class is reported, and the lookup counts
+/// as a use.
 #[utoipa::path(get, path = "/v1/policy/explain", tag = "policy",
     params(
         ("key" = String, Query, description = "A block's key, or the name of a block or an entry."),
-        ("service" = Option<String>, Query, description = "Whose name it is; `default` when absent."),
+        ("service" = Option<String>, Query, description = "The service that the name belongs to; `default` if omitted."),
         ("salt" = Option<String>, Query, description = "The salt that separates names inside the service."),
-        ("kind" = Option<String>, Query, description = "`block` or `entry`: what the name stands for; either when absent."),
+        ("kind" = Option<String>, Query, description = "Whether the name refers to a `block` or an `entry`; either if omitted."),
     ),
     responses(
-        (status = 200, description = "How it stands.", body = StandingAnswer),
-        (status = 404, description = "Nothing of that key or name is here.", content_type = "application/problem+json",
+        (status = 200, description = "The eviction status.", body = StandingAnswer),
+        (status = 404, description = "No block or entry with that key or name was found.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn explain(
@@ -160,9 +162,9 @@ fn nothing(service: &str, kind: Option<Kind>) -> Problem {
         Some(Kind::Entry) => "no entry",
         None => "no block on this node and no entry",
     };
-    let told = format!("there is {what} of that key or that name of `{service}`");
+    let told = format!("there is {what} with that key or name in `{service}`");
     Problem::not_found("explain_missing", told)
-        .hint("`/v1/policy` lists keys; each node answers for the blocks of its own shards; names need their service and salt")
+        .hint("ask the node that holds the block, whose `/v1/policy` lists keys; give a name together with its service and salt")
         .param("key")
         .documented_as("E002")
 }

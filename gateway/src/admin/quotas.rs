@@ -23,15 +23,15 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(set_quota, remove_quota))
 }
 
-/// Every service's quota and use.
+/// Every service's quota and usage.
 #[derive(Debug, Serialize, ToSchema)]
 struct QuotasAnswer {
-    /// One for each service; one for several where they share blocks.
+    /// One item per service, or per share group.
     #[schema(value_type = Vec<Object>)]
     services: Vec<ServiceUse>,
 }
 
-/// What a service may use in the whole cluster; no limit where a field is absent.
+/// A service's cluster-wide quota. An omitted field means no limit.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct QuotaBody {
@@ -39,15 +39,15 @@ struct QuotaBody {
     bytes_max: Option<u64>,
     /// Tokens of cached blocks.
     tokens_max: Option<u64>,
-    /// Requests of all its clients together, a minute.
+    /// Requests per minute, over all of its clients.
     requests_per_minute_max: Option<u64>,
     /// Bytes of hard-pinned blocks.
     pinned_bytes_max: Option<u64>,
 }
 
-/// What each service may use in the cluster, and what it uses on this node.
+/// Returns each service's cluster-wide quota and its usage on this node.
 #[utoipa::path(get, path = "/v1/quotas", tag = "quotas",
-    responses((status = 200, description = "Quota and use of every service.", body = QuotasAnswer)))]
+    responses((status = 200, description = "Every service's quota and usage.", body = QuotasAnswer)))]
 async fn quotas(
     State(state): State<AppState>,
     _caller: Caller,
@@ -57,14 +57,14 @@ async fn quotas(
     Ok(Answer(QuotasAnswer { services }))
 }
 
-/// Gives a service a quota in place of the one that it had, from the settings too. What it has too much goes at once, its least recently
+/// Sets a service's quota, replacing any earlier or configured one. Data over the new quota is evicted at once, least recently
 /// used first.
 #[utoipa::path(put, path = "/v1/quotas/{service}", tag = "quotas",
     params(("service" = String, Path, description = "The service's name.")),
     request_body = QuotaBody,
     responses(
-        (status = 200, description = "Quota and use of every service.", body = QuotasAnswer),
-        (status = 409, description = "There is no such service, or no block would fit.", content_type = "application/problem+json",
+        (status = 200, description = "Every service's quota and usage.", body = QuotasAnswer),
+        (status = 409, description = "There is no such service, or the quota is too small for a block.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn set_quota(
@@ -89,11 +89,11 @@ async fn set_quota(
     Ok(Answer(QuotasAnswer { services }))
 }
 
-/// Takes a service's quota away; that of the settings holds again, if there is one.
+/// Removes a service's quota. The configured quota, if any, applies again.
 #[utoipa::path(delete, path = "/v1/quotas/{service}", tag = "quotas",
     params(("service" = String, Path, description = "The service's name.")),
     responses(
-        (status = 200, description = "Quota and use of every service.", body = QuotasAnswer),
+        (status = 200, description = "Every service's quota and usage.", body = QuotasAnswer),
         (status = 409, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
@@ -105,7 +105,7 @@ async fn remove_quota(
 ) -> Result<Answer<QuotasAnswer>, Problem> {
     let cluster = &state.cluster;
     cluster.quota_set(&service, None, deadline).await?;
-    tracing::info!(service, "a quota was taken away");
+    tracing::info!(service, "a quota was removed");
     let services = cluster.service_uses(deadline).await?;
     Ok(Answer(QuotasAnswer { services }))
 }
@@ -150,10 +150,10 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
         let least = parts.saturating_mul(block);
         if given.is_some_and(|given| (1..least).contains(&given)) {
             let told = format!(
-                "{field} must be 0 or at least {least}: a block takes {block}, and each of {parts} shards has an equal part of the quota"
+                "{field} must be 0 or at least {least}: a block takes {block}, and the quota is split equally among {parts} shards"
             );
             return Err(Problem::new(StatusCode::CONFLICT, "quota_too_small", told)
-                .hint("give at least as much as the message says, or run nodes with fewer shards (cache.devices)")
+                .hint("raise the quota to the stated minimum, or run nodes with fewer shards (cache.devices)")
                 .param(field));
         }
     }

@@ -41,7 +41,7 @@ const PREFIX: &str = "The self-test sends this beginning with every request, so 
     cache and only the end of each is computed. It says the same thing again, because a prefix is only worth keeping when it is \
     longer than a block: the self-test sends this beginning with every request, so that all but the first find its blocks. ";
 
-/// How large a test is asked for.
+/// The size of a self-test.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct TestBody {
@@ -62,22 +62,22 @@ impl Default for TestBody {
     }
 }
 
-/// What the test found.
+/// The results of a self-test.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct TestAnswer {
-    /// Whether every request was answered.
+    /// Whether every request succeeded.
     success: bool,
     /// Requests sent.
     iterations: u32,
     /// How many at once.
     concurrent: u32,
-    /// Requests answered.
+    /// Successful requests.
     answered: u64,
-    /// Requests without an answer.
+    /// Failed requests.
     errors: u64,
     /// The stable code of the first error.
     first_error: Option<&'static str>,
-    /// Requests answered by a stored answer.
+    /// Requests served from the response cache.
     response_hits: u64,
     /// Requests that continued from a cached prefix.
     prefix_hits: u64,
@@ -85,27 +85,28 @@ pub(super) struct TestAnswer {
     misses: u64,
     /// Prompt tokens that did not have to be computed.
     tokens_reused: u64,
-    /// From the first request to the last answer.
+    /// Time from the first request to the last response.
     duration_ms: f64,
-    /// Answers a second.
+    /// Responses per second.
     throughput_rps: f64,
-    /// Half of the answers took at most this.
+    /// Median latency.
     p50_latency_ms: f64,
-    /// 95 of 100 answers took at most this.
+    /// 95th percentile of latency.
     p95_latency_ms: f64,
-    /// 99 of 100 answers took at most this.
+    /// 99th percentile of latency.
     p99_latency_ms: f64,
 }
 
-/// Sends real requests through the process path and reports how they fared.
+/// Runs a self-test: sends real inference requests and reports the results.
 ///
-/// Without a body the test has its default size. The first request is cold; every other one repeats a request before it and should be a response hit, the rest share a prefix.
+/// Without a body, the test has its default size. The first request is cold. Every second request repeats an earlier one and
+/// should be a response hit; the rest share a prefix.
 #[utoipa::path(
     post,
     path = "/api/v1/kv-cache/test",
     tag = "cache",
     request_body = TestBody,
-    responses((status = 200, description = "The test ran; `success` says whether every request was answered.", body = TestAnswer)),
+    responses((status = 200, description = "The test ran; `success` says whether every request succeeded.", body = TestAnswer)),
 )]
 pub(super) async fn test(
     State(state): State<AppState>,
@@ -137,7 +138,7 @@ fn in_bounds(param: &'static str, value: u32, max: u32) -> Result<(), Problem> {
     if (1..=max).contains(&value) {
         return Ok(());
     }
-    let told = format!("{param} is 1 to {max}, not {value}");
+    let told = format!("{param} must be 1 to {max}, not {value}");
     Err(Problem::bad_request("value_out_of_range", told)
         .hint("send a smaller test")
         .param(param))

@@ -38,63 +38,63 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(revoke))
 }
 
-/// What a new token is to allow.
+/// A token to create.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct TokenBody {
-    /// What people call it: letters, digits, full stops, hyphens and underscores.
+    /// The token's name: letters, digits, full stops, hyphens and underscores.
     #[schema(example = "ci", max_length = 63)]
     name: String,
-    /// `SERVICE:read` or `SERVICE:write`; `*` is every service, `admin` the admin door. `rate:100/minute`, `rate:200000tokens/day` and
-    /// `rate:1GiB/day` say how much it may be used, in the whole cluster; each of several holds.
+    /// `SERVICE:read` or `SERVICE:write`, where `*` is every service and `admin` is the admin listener. `rate:100/minute`,
+    /// `rate:200000tokens/day` and `rate:1GiB/day` set cluster-wide limits; if there are several, all apply.
     #[schema(example = json!(["bul:write"]), min_items = 1, max_items = 64)]
     scopes: Vec<String>,
-    /// How long it is good for; for ever when absent.
+    /// The token's lifetime in seconds; unlimited if omitted.
     #[serde(default)]
     #[schema(minimum = 1)]
     expires_in_seconds: Option<u64>,
 }
 
-/// A token, without the token.
+/// A token's metadata, without its secret.
 #[derive(Debug, Serialize, ToSchema)]
 struct TokenAnswer {
-    /// The beginning of its digest.
+    /// A prefix of the token's digest.
     #[schema(example = "9f86d081884c7d65")]
     id: String,
-    /// What people call it.
+    /// The token's name.
     #[schema(example = "ci")]
     name: String,
-    /// What it allows.
+    /// The token's scopes.
     scopes: BTreeSet<String>,
-    /// From when on it is refused; null for never.
+    /// When it expires; null for never.
     expires_unix_ms: Option<u64>,
-    /// Whether its time is over.
+    /// Whether it has expired.
     expired: bool,
 }
 
-/// A new token: the only answer that ever holds it.
+/// A new token. No other response contains its secret.
 #[derive(Debug, Serialize, ToSchema)]
 struct NewTokenAnswer {
     /// The token itself.
     #[schema(example = "ukv_0f3a…")]
     token: String,
-    /// Everything else about it.
+    /// The token's metadata.
     #[serde(flatten)]
     about: TokenAnswer,
-    /// Whether this node's doors ask for tokens at all; without `auth.token_file` they do not.
+    /// Whether this node's listeners require tokens; without `auth.token_file` they do not.
     enforced: bool,
 }
 
 /// Every token.
 #[derive(Debug, Serialize, ToSchema)]
 struct TokensAnswer {
-    /// By name.
+    /// The tokens, ordered by name.
     tokens: Vec<TokenAnswer>,
 }
 
-/// Every token of the cluster, by name, without the tokens themselves. Those of a node's token file are not among them.
+/// Lists the cluster's tokens by name, without their secrets. Tokens from a node's token file are not included.
 #[utoipa::path(get, path = "/v1/tokens", tag = "tokens",
-    responses((status = 200, description = "Names, scopes and ends.", body = TokensAnswer)))]
+    responses((status = 200, description = "Names, scopes and expiry times.", body = TokensAnswer)))]
 async fn list(State(state): State<AppState>, _caller: Caller) -> Answer<TokensAnswer> {
     let tokens = state.cluster.tokens();
     let tokens = tokens.iter();
@@ -105,12 +105,12 @@ async fn list(State(state): State<AppState>, _caller: Caller) -> Answer<TokensAn
     Answer(TokensAnswer { tokens })
 }
 
-/// Makes a token. Every node that serves lets it in when this is answered; the answer is the only place that ever shows it.
+/// Creates a token. When this returns, every serving node accepts it. The token is shown only in this response.
 #[utoipa::path(post, path = "/v1/tokens", tag = "tokens",
     request_body = TokenBody,
     responses(
         (status = 201, description = "The token.", body = NewTokenAnswer),
-        (status = 409, description = "There is a token of that name.", content_type = "application/problem+json",
+        (status = 409, description = "A token with that name already exists.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn create(
@@ -126,9 +126,9 @@ async fn create(
         .values()
         .any(|record| record.name == grant.name)
     {
-        let told = format!("there is a token called {} already", grant.name);
+        let told = format!("a token named {} already exists", grant.name);
         return Err(Problem::new(StatusCode::CONFLICT, "token_exists", told)
-            .hint("revoke it first, or choose another name: two may be good at once while one replaces the other")
+            .hint("revoke it first, or choose another name: both tokens can be valid during a rotation")
             .param("name"));
     }
     let token = drawn()?;
@@ -137,7 +137,7 @@ async fn create(
         .cluster
         .token_set(digest, grant.clone(), deadline)
         .await?;
-    tracing::info!(name = grant.name, by = %caller.identity, "a token was made");
+    tracing::info!(name = grant.name, by = %caller.identity, "a token was created");
     let answer = NewTokenAnswer {
         token,
         about: TokenAnswer {
@@ -153,16 +153,16 @@ async fn create(
     Ok((StatusCode::CREATED, unkept, Answer(answer)))
 }
 
-/// Revokes a token: no node lets anybody in with it when this is answered.
+/// Revokes a token. When this succeeds, no node accepts it any more.
 #[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "tokens",
-    params(("id" = String, Path, description = "The token's id, or its name where no other has it.")),
+    params(("id" = String, Path, description = "The token's id, or its name if that is unique.")),
     responses(
-        (status = 200, description = "What was revoked.", body = TokenAnswer),
+        (status = 200, description = "The revoked token.", body = TokenAnswer),
         (status = 404, description = "There is no such token.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "Several have this name.", content_type = "application/problem+json",
+        (status = 409, description = "Several tokens have this name.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 504, description = "It was revoked, and some nodes may not know it yet; send it again.",
+        (status = 504, description = "The token was revoked, but some nodes may not know yet; repeat the request.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn revoke(
@@ -180,12 +180,12 @@ async fn revoke(
         (Some(_), Some(_)) => {
             let told = "several tokens have this name";
             return Err(Problem::new(StatusCode::CONFLICT, "token_ambiguous", told)
-                .hint("name one by its id; /v1/tokens lists them"));
+                .hint("use the token's id; /v1/tokens lists the ids"));
         }
         (None, _) => {
             let told = "no token has this name or id";
             return Err(Problem::not_found("no_such_token", told)
-                .hint("/v1/tokens lists them; a token of the token file is revoked by taking its line out"));
+                .hint("see /v1/tokens for the list; to revoke a token from the token file, delete its line"));
         }
     };
     state.cluster.token_remove(*digest, deadline).await?;
@@ -201,11 +201,11 @@ impl TokenBody {
             let told =
                 format!("a token's name is 1 to {NAME_CHARS_MAX} letters, digits, `.`, `-` or `_`");
             return Err(Problem::bad_request("token_name", told)
-                .hint("such as ci or bul-2026")
+                .hint("use a name such as ci or bul-2026")
                 .param("name"));
         }
         if !(1..=SCOPES_MAX).contains(&self.scopes.len()) {
-            let told = format!("a token has 1 to {SCOPES_MAX} scopes");
+            let told = format!("a token must have 1 to {SCOPES_MAX} scopes");
             return Err(Problem::bad_request("scope_count", told)
                 .hint(ScopeError::HINT)
                 .param("scopes"));
@@ -222,16 +222,16 @@ impl TokenBody {
             };
             let told = format!("the service {} is not configured", scope.service());
             Err(Problem::bad_request("service_unknown", told)
-                .hint("add it under services in the configuration, or name one that is there")
+                .hint("add it under services in the configuration, or use a configured service")
                 .param("scopes"))
         };
         let scopes = self.scopes.iter().map(scope).collect::<Result<_, _>>()?;
         if self.expires_in_seconds == Some(0) {
             return Err(Problem::bad_request(
                 "field_invalid",
-                "a token is good for at least a second",
+                "a token must be valid for at least one second",
             )
-            .hint("leave expires_in_seconds out for a token without an end")
+            .hint("omit expires_in_seconds for a token that never expires")
             .param("expires_in_seconds"));
         }
         let now_ms = state.clock.unix().0;
@@ -248,7 +248,7 @@ impl TokenBody {
 fn drawn() -> Result<String, Problem> {
     let mut secret = [0_u8; 32];
     getrandom::fill(&mut secret).map_err(|error| {
-        tracing::error!(%error, "the system gives no random numbers");
+        tracing::error!(%error, "the system's random number generator failed");
         Problem::internal("randomness")
     })?;
     Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(secret)))

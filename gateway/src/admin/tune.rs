@@ -30,11 +30,11 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(policy_set))
 }
 
-/// How a service's blocks are stored.
+/// Returns a service's storage strategy.
 #[utoipa::path(get, path = "/v1/services/{name}/strategy", tag = "policy",
     params(("name" = String, Path, description = "The service.")),
     responses(
-        (status = 200, description = "Its strategy, and what blocks become by it.", body = StrategyAnswer),
+        (status = 200, description = "The service's strategy, and how it stores blocks.", body = StrategyAnswer),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
@@ -47,21 +47,20 @@ async fn strategy(
     Ok(Answer(StrategyAnswer::of(&state, name)))
 }
 
-/// Has every node of the cluster store and evict a service's blocks as a strategy says; `null` is what each node's settings say.
+/// Sets a service's storage and eviction strategy on every node; `null` restores each node's configured strategy.
 ///
-/// It outlives restarts. Blocks that are there stay as they are and can be read, save where another loss is accepted from now on:
-/// those have keys of their own, and what was stored under the former ones ages out, or is found again when the strategy is changed
-/// back.
+/// The change survives restarts. Existing blocks are unchanged and stay readable, unless the accepted loss changes. In that case
+/// new blocks get different keys, and the old blocks age out, or are found again if the strategy is changed back.
 #[utoipa::path(put, path = "/v1/services/{name}/strategy", tag = "policy",
     params(("name" = String, Path, description = "The service.")),
     request_body = StrategyBody,
     responses(
-        (status = 200, description = "It holds on this node, and on the others some milliseconds later.", body = StrategyAnswer),
-        (status = 400, description = "There is no such strategy, or an option is out of its bounds.", content_type = "application/problem+json",
+        (status = 200, description = "The strategy is active on this node; the others follow within milliseconds.", body = StrategyAnswer),
+        (status = 400, description = "There is no such strategy, or an option is out of range.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "It cannot be had beside the settings of this node.", content_type = "application/problem+json",
+        (status = 409, description = "The strategy conflicts with this node's settings.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn strategy_set(
@@ -83,13 +82,13 @@ async fn strategy_set(
     }
     let order = strategy.map(|strategy| (strategy, options));
     state.cluster.set_strategy(&name, order, deadline).await?;
-    tracing::info!(service = name, ?order, "a strategy was ordered");
+    tracing::info!(service = name, ?order, "a strategy was set");
     Ok(Answer(StrategyAnswer::of(&state, name)))
 }
 
-/// The limits of this node, and how each shard stands to its part of them.
+/// Returns this node's limits, and each shard's share and usage of them.
 #[utoipa::path(get, path = "/v1/budget", tag = "policy",
-    responses((status = 200, description = "Limits and use.", body = BudgetAnswer)))]
+    responses((status = 200, description = "Limits and usage.", body = BudgetAnswer)))]
 async fn budget(
     State(state): State<AppState>,
     _caller: Caller,
@@ -99,17 +98,18 @@ async fn budget(
     Ok(Answer(BudgetAnswer::new(&state.cluster.budget(), &shards)))
 }
 
-/// Gives this node other limits, until it stops; what is absent stays, and entries keep their share of the bytes.
+/// Changes this node's limits until it restarts. Omitted limits are unchanged, and entries keep their share of the bytes.
 ///
-/// Blocks that no longer fit go at once, the least valuable first and no more than must; where readers hold more than that, the rest
-/// follows as they leave (`is_settled`). What never goes, hard pins and kept entries, refuses the change, and then nothing is lost.
+/// Blocks over the new limits are evicted at once, least valuable first and no more than necessary. Leased blocks follow when
+/// their readers release them (see `is_settled`). If hard pins and kept entries would not fit, the change is rejected and nothing
+/// is evicted.
 #[utoipa::path(put, path = "/v1/budget", tag = "policy",
     request_body = BudgetBody,
     responses(
         (status = 200, description = "The new limits.", body = BudgetAnswer),
-        (status = 400, description = "They cannot be had while the node runs.", content_type = "application/problem+json",
+        (status = 400, description = "These limits cannot be applied to a running node.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "Hard pins or kept entries take more.", content_type = "application/problem+json",
+        (status = 409, description = "Hard pins or kept entries exceed the new limits.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn budget_set(
@@ -130,14 +130,14 @@ async fn budget_set(
     Ok(Answer(BudgetAnswer::new(&budget, &shards)))
 }
 
-/// Gives this node another order of eviction, until it stops.
+/// Changes this node's eviction policy until it restarts.
 ///
-/// Every block stays. The new policy is told of each whose service has no other order, the one that would have gone first earliest;
-/// what the old one had counted is gone.
+/// No block is evicted. Blocks whose service has no policy of its own are handed to the new policy in their previous eviction
+/// order. The old policy's statistics are discarded.
 #[utoipa::path(put, path = "/v1/policy", tag = "policy",
     request_body = PolicyBody,
     responses(
-        (status = 200, description = "The policy that runs now.", body = PolicyChanged),
+        (status = 200, description = "The active policy.", body = PolicyChanged),
         (status = 400, description = "There is no such policy.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
@@ -158,7 +158,7 @@ async fn policy_set(
     })?;
     let blocks = state.cluster.set_policy(policy, deadline).await?;
     let policy = policy.recipe().name;
-    tracing::info!(policy, blocks, "the order of eviction was changed");
+    tracing::info!(policy, blocks, "the eviction policy was changed");
     Ok(Answer(PolicyChanged { policy, blocks }))
 }
 

@@ -21,11 +21,11 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(login))
 }
 
-/// Who signs in.
+/// Login credentials.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct LoginBody {
-    /// A name of the user file.
+    /// A user name from the user file.
     #[schema(example = "ana", max_length = 1024)]
     username: String,
     /// Their password.
@@ -39,7 +39,7 @@ impl fmt::Debug for LoginBody {
     }
 }
 
-/// A token for the next hour.
+/// A token that is valid for one hour.
 #[derive(Serialize, ToSchema)]
 struct LoginAnswer {
     /// To be sent as `authorization: Bearer …`.
@@ -47,19 +47,19 @@ struct LoginAnswer {
     /// Always `bearer`.
     #[schema(example = "bearer")]
     token_type: &'static str,
-    /// For how many seconds it is good.
+    /// The token's lifetime in seconds.
     #[schema(example = 3600)]
     expires_in: u64,
 }
 
-/// Gives a token to whoever knows the password. Few are tried at a time, and ten wrong ones from one address make it wait.
+/// Exchanges a user name and password for a token. Concurrent attempts are limited, and an address must wait after ten failures.
 #[utoipa::path(post, path = "/api/v1/auth/login", tag = "auth",
     request_body = LoginBody,
     responses(
-        (status = 200, description = "A token for the next hour.", body = LoginAnswer),
+        (status = 200, description = "A token that is valid for one hour.", body = LoginAnswer),
         (status = 401, description = "The name or the password is wrong.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 404, description = "Nobody signs in here: `auth.user_file` is not set.",
+        (status = 404, description = "Login is disabled: `auth.user_file` is not set.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn login(

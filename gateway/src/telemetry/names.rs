@@ -29,22 +29,22 @@ pub(super) fn ours(to: &mut Exposition, figures: &Figures) {
             ),
             (
                 "ultrakv_ready",
-                "1 when every readiness check holds.",
+                "1 when every readiness check passes.",
                 truth(figures.ready()),
             ),
             (
                 "ultrakv_actors_running",
-                "Actors that run.",
+                "Running actors.",
                 count(figures.actors_running()),
             ),
             (
                 "ultrakv_http_requests_in_progress",
-                "Requests in progress at the main door.",
+                "Requests in progress on the main listener.",
                 count(figures.requests_in_progress),
             ),
             (
                 "ultrakv_http_connections",
-                "Connections of the main door, idle ones included.",
+                "Connections to the main listener, including idle ones.",
                 count(figures.connections),
             ),
             (
@@ -59,7 +59,7 @@ pub(super) fn ours(to: &mut Exposition, figures: &Figures) {
             ),
             (
                 "ultrakv_generations_queued",
-                "Requests that wait for one.",
+                "Requests waiting for a generation slot.",
                 count(stats.generations_queued),
             ),
             (
@@ -83,7 +83,7 @@ pub(super) fn ours(to: &mut Exposition, figures: &Figures) {
 fn process(to: &mut Exposition, stats: &ProcessStats) {
     to.counters(
         "ultrakv_process_requests_total",
-        "Requests to the process path, by what the cache gave.",
+        "Inference requests, by cache outcome.",
         &[
             (&[("outcome", "response_hit")], float(stats.cached_requests)),
             (&[("outcome", "prefix_hit")], float(stats.prefix_hits)),
@@ -97,17 +97,17 @@ fn process(to: &mut Exposition, stats: &ProcessStats) {
         [
             (
                 "ultrakv_process_coalesced_requests_total",
-                "Requests that shared an equal one's answer.",
+                "Requests that shared the response of an identical request in progress.",
                 float(stats.coalesced_requests),
             ),
             (
                 "ultrakv_generations_started_total",
-                "Generations begun.",
+                "Generations started.",
                 float(stats.generations_started),
             ),
             (
                 "ultrakv_generations_cancelled_total",
-                "Generations nobody waited for any more.",
+                "Generations cancelled because no client was waiting any more.",
                 float(stats.generations_cancelled),
             ),
             (
@@ -123,22 +123,22 @@ fn latencies(to: &mut Exposition, stats: &ProcessStats) {
     for (name, help, latency) in [
         (
             "ultrakv_process_latency_seconds",
-            "Whole answers.",
+            "Latency of complete responses.",
             &stats.latency,
         ),
         (
             "ultrakv_process_response_hit_latency_seconds",
-            "Whole answers that were stored.",
+            "Latency of responses served from the response cache.",
             &stats.latency_response_hit,
         ),
         (
             "ultrakv_first_token_warm_seconds",
-            "First token with a cached prefix.",
+            "Time to first token with a cached prefix.",
             &stats.first_token_warm,
         ),
         (
             "ultrakv_first_token_cold_seconds",
-            "First token, all computed.",
+            "Time to first token without a cached prefix.",
             &stats.first_token_cold,
         ),
     ] {
@@ -168,15 +168,15 @@ pub(super) fn documented(to: &mut Exposition, figures: &Figures) {
     }
     let (limit, ratio) = (float(figures.bytes_max), figures.memory_ratio());
     to.gauge("kv_cache_memory_limit_bytes", "The budget in bytes.", limit);
-    let help = "Used bytes as a part of the budget.";
+    let help = "Used bytes as a fraction of the budget.";
     to.gauge("kv_cache_memory_usage_ratio", help, ratio);
-    let help = "Requests in progress or waiting on the process path.";
+    let help = "Inference requests running or queued.";
     to.gauge(
         "kv_cache_active_sessions",
         help,
         float(figures.sessions_active()),
     );
-    let help = "Connections of the main door, idle ones included.";
+    let help = "Connections to the main listener, including idle ones.";
     to.gauge(
         "system_active_connections",
         help,
@@ -185,9 +185,9 @@ pub(super) fn documented(to: &mut Exposition, figures: &Figures) {
 }
 
 fn documented_rates(to: &mut Exposition, stats: &ProcessStats) {
-    let help = "Answered requests that the cache shortened, 0 to 1.";
+    let help = "Fraction of successful requests with a response or prefix hit, 0 to 1.";
     to.gauge("kv_cache_hit_rate", help, stats.hit_rate);
-    let help = "Answered requests that it did not shorten, 0 to 1.";
+    let help = "Fraction of successful requests without a cache hit, 0 to 1.";
     to.gauge("kv_cache_miss_rate", help, stats.miss_rate);
     let latency = &stats.latency;
     // Its documented rules ask for quantiles in one place and for buckets in another.
@@ -196,7 +196,7 @@ fn documented_rates(to: &mut Exposition, stats: &ProcessStats) {
         ("0.95", latency.p95_ms / 1_000.0),
         ("0.99", latency.p99_ms / 1_000.0),
     ];
-    let name = ("kv_cache_latency_seconds", "Whole answers.");
+    let name = ("kv_cache_latency_seconds", "Latency of complete responses.");
     latencies_of(to, name, latency, &quantiles);
     let percentiles = [
         ("kv_cache_response_time_p50_seconds", latency.p50_ms),
@@ -204,7 +204,7 @@ fn documented_rates(to: &mut Exposition, stats: &ProcessStats) {
         ("kv_cache_response_time_p99_seconds", latency.p99_ms),
     ];
     for (name, milliseconds) in percentiles {
-        let help = "Whole answers: the percentile that the name says.";
+        let help = "Latency of complete responses, at the percentile in the metric's name.";
         to.gauge(name, help, milliseconds / 1_000.0);
     }
     let per_second = [
@@ -214,7 +214,7 @@ fn documented_rates(to: &mut Exposition, stats: &ProcessStats) {
     for name in per_second {
         to.gauge(
             name,
-            "Answers a second over the last minute.",
+            "Responses per second over the last minute.",
             stats.throughput_rps,
         );
     }
@@ -226,7 +226,7 @@ fn documented_requests(to: &mut Exposition, stats: &ProcessStats) {
     let named = stats.busy.saturating_add(stats.deadline_exceeded);
     to.counters(
         "kv_cache_requests_total",
-        "Answered requests.",
+        "Successful inference requests.",
         &[
             (&[("status", "hit")], hits),
             (&[("status", "miss")], misses),
@@ -234,7 +234,7 @@ fn documented_requests(to: &mut Exposition, stats: &ProcessStats) {
     );
     to.counters(
         "kv_cache_errors_total",
-        "Requests without an answer.",
+        "Failed inference requests.",
         &[
             (&[("error_type", "busy")], float(stats.busy)),
             (
@@ -253,22 +253,22 @@ fn documented_requests(to: &mut Exposition, stats: &ProcessStats) {
         [
             (
                 "kv_cache_cache_hits_total",
-                "Answered requests that the cache shortened.",
+                "Successful requests with a response or prefix hit.",
                 hits,
             ),
             (
                 "kv_cache_cache_misses_total",
-                "Answered requests that it did not shorten.",
+                "Successful requests without a cache hit.",
                 misses,
             ),
             (
                 "system_requests_total",
-                "Requests to the process path.",
+                "Inference requests.",
                 float(stats.total_requests),
             ),
             (
                 "system_errors_total",
-                "Requests without an answer.",
+                "Failed inference requests.",
                 float(stats.errors),
             ),
         ],
@@ -282,7 +282,7 @@ fn tokens(to: &mut Exposition, (name, label): (&str, &str), stats: &ProcessStats
         (&[(label, "computed")], float(stats.tokens_computed)),
         (&[(label, "generated")], float(stats.tokens_generated)),
     ];
-    to.counters(name, "Tokens, by what was done with them.", &samples);
+    to.counters(name, "Tokens reused, computed and generated.", &samples);
 }
 
 fn gauges<const N: usize>(to: &mut Exposition, rows: [Row; N]) {

@@ -169,7 +169,10 @@ async fn a_profile_that_would_pass_on_tokens_keeps_the_node_from_starting() {
     };
     let told = error.to_string();
     assert!(told.contains("catalogue.yaml:7: "), "{told}");
-    assert!(told.contains("`Authorization` stays here"), "{told}");
+    assert!(
+        told.contains("`Authorization` cannot be forwarded: like a token"),
+        "{told}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

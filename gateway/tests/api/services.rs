@@ -122,7 +122,7 @@ async fn a_wrong_request_is_told_its_field_in_its_callers_language() {
             json!({"about": "x", "season": "summer"}),
             "field_invalid",
             "season",
-            "is not what the path says",
+            "does not match the value in the path",
             "no es lo que dice la ruta",
         ),
     ];
@@ -237,7 +237,7 @@ async fn a_profile_that_cannot_be_is_refused_with_its_place() {
         (
             "POST /haiku/{season}",
             "POST /docs/{season}",
-            "/docs/{season} cannot be served",
+            "/docs/{season} conflicts with another path",
         ),
     ];
     for (good, bad, says) in rows {

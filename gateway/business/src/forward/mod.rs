@@ -309,7 +309,7 @@ impl Forwarder {
             .cluster
             .entry_put(&fetch.domain, &name, value, options, deadline);
         if let Err(error) = put.await {
-            tracing::warn!(code = error.code(), "an answer could not be kept");
+            tracing::warn!(code = error.code(), "could not cache an upstream response");
         }
     }
 
@@ -321,7 +321,10 @@ impl Forwarder {
             .cluster
             .entry_delete(&fetch.domain, &name, OnlyIf::Always, deadline);
         if let Err(error) = forgotten.await {
-            tracing::warn!(code = error.code(), "a kept answer could not be dropped");
+            tracing::warn!(
+                code = error.code(),
+                "could not delete a cached upstream response"
+            );
         }
     }
 }

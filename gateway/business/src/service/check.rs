@@ -76,7 +76,7 @@ impl Checker {
             (Value::Object(body), None) if body.is_empty() => body,
             (_, None) => {
                 let said = self.say("this route takes no body", "esta ruta no recibe cuerpo");
-                let hint = self.say("send none", "no envíe ninguno");
+                let hint = self.say("send the request without a body", "no envíe ninguno");
                 return Err(Problem::bad_request("body_unexpected", said).hint(hint));
             }
             (_, Some(_)) => {
@@ -111,7 +111,7 @@ impl Checker {
             };
             if !is_same {
                 let said = self.say(
-                    "is not what the path says",
+                    "does not match the value in the path",
                     "no es lo que dice la ruta de la petición",
                 );
                 return Err(self.wrong(name, said));
@@ -193,8 +193,8 @@ impl Checker {
             return Err(self.wrong(place, said));
         }
         if field.not_built.iter().any(|choice| choice == text) {
-            let said = self.say("is not built yet", "todavía no existe");
-            let hint = self.say("choose another", "elija otro");
+            let said = self.say("is not implemented yet", "todavía no existe");
+            let hint = self.say("choose another value", "elija otro");
             let detail = format!("`{place}`: `{text}` {said}");
             return Err(
                 Problem::new(StatusCode::NOT_IMPLEMENTED, "not_built", detail)
@@ -275,7 +275,7 @@ impl Checker {
 
     fn wrong(&self, place: &str, said: String) -> Problem {
         let hint = self.say(
-            "/docs shows what this route takes",
+            "see /docs for the fields of this route",
             "/docs muestra lo que recibe esta ruta",
         );
         Problem::bad_request("field_invalid", format!("`{place}` {said}"))

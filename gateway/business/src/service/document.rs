@@ -18,22 +18,22 @@ use super::{Endpoint, Service};
 const FAILURES: [(&str, &str, &str); 14] = [
     (
         "400",
-        "The request is wrong; `code` says how and `param` where.",
+        "The request is invalid; `code` gives the reason and `param` the field.",
         "La petición es incorrecta; `code` dice cómo y `param` dónde.",
     ),
     (
         "401",
-        "The door asks for a token that it knows.",
-        "La puerta pide un token que conozca.",
+        "A valid token is required.",
+        "Se requiere un token válido.",
     ),
     (
         "403",
-        "The caller may not do this here.",
+        "The caller lacks permission for this operation.",
         "Quien llama no puede hacer esto aquí.",
     ),
     (
         "404",
-        "There is no such thing; `code` says what is missing.",
+        "The resource does not exist; `code` says which.",
         "No existe; `code` dice qué falta.",
     ),
     (
@@ -43,60 +43,60 @@ const FAILURES: [(&str, &str, &str); 14] = [
     ),
     (
         "409",
-        "It cannot be done as things are; `code` says why.",
+        "The request conflicts with the current state; `code` gives the reason.",
         "No se puede hacer tal como están las cosas; `code` dice por qué.",
     ),
     (
         "413",
-        "The request is larger than the service takes.",
+        "The request exceeds the service's size limit.",
         "La petición es más grande de lo que el servicio admite.",
     ),
     (
         "415",
-        "The body is no JSON, or compressed.",
+        "The body is not JSON, or is compressed.",
         "El cuerpo no es JSON, o está comprimido.",
     ),
     (
         "421",
-        "The request names a host that is not this machine, and the door asks for no token.",
-        "La petición nombra un servidor que no es esta máquina, y la puerta no pide token.",
+        "The listener has no authentication, and the request's host is not a loopback name.",
+        "La petición nombra un servidor que no es esta máquina, y el puerto no tiene autenticación.",
     ),
     (
         "429",
-        "As much is in progress as may be; come back after `Retry-After`.",
+        "Too many requests; retry after the time in `Retry-After`.",
         "Hay tantas peticiones en curso como puede haber; vuelva tras `Retry-After`.",
     ),
     (
         "500",
-        "A fault of the server; the log has the cause under the request's id.",
+        "Internal server error; the log has the cause under the request id.",
         "Un fallo del servidor; la causa está en el registro con el id de la petición.",
     ),
     (
         "503",
-        "A part of the node is down or stopping; come back after `Retry-After`.",
+        "Part of the node is down or stopping; retry after the time in `Retry-After`.",
         "Una parte del nodo está caída o parando; vuelva tras `Retry-After`.",
     ),
     (
         "504",
-        "The deadline passed before the answer was ready: the door's, or the seconds that the request gave in `x-request-timeout`.",
-        "El plazo venció antes de que la respuesta estuviera lista: el de la puerta, o los segundos que la petición dio en `x-request-timeout`.",
+        "The listener's timeout, or the seconds in `x-request-timeout`, expired before the response was ready.",
+        "El plazo venció antes de que la respuesta estuviera lista: el del puerto, o los segundos que la petición dio en `x-request-timeout`.",
     ),
     (
         "507",
-        "The service has no room left to keep what it makes.",
+        "The service has no storage left for the result.",
         "Al servicio no le queda sitio para guardar lo que hace.",
     ),
 ];
 
 /// What is documented and not built, in English and Spanish.
 const UNBUILT: (&str, &str) = (
-    "What is asked for is not built yet; `hint` says what there is.",
+    "The feature is not implemented yet; `hint` gives the alternatives.",
     "Lo que se pide todavía no existe; `hint` dice qué hay.",
 );
 
 /// What tells whether the service can work, in English and Spanish.
 const HEALTHY: (&str, &str) = (
-    "Whether the service can work.",
+    "Reports the service's health.",
     "Si el servicio puede trabajar.",
 );
 
@@ -104,19 +104,19 @@ const HEALTHY: (&str, &str) = (
 const STANDARD: [(&str, &str, &str); 2] = [
     (
         "/",
-        "What stands behind this door.",
-        "Qué hay tras esta puerta.",
+        "Describes the service on this port.",
+        "Describe el servicio de este puerto.",
     ),
     (
         "/openapi.json",
-        "This document; `/docs` shows it as a page.",
+        "Returns this OpenAPI document; `/docs` renders it as a page.",
         "Este documento; `/docs` lo muestra como página.",
     ),
 ];
 
 /// What an answer in events has, in English and Spanish.
 const PIECES: (&str, &str) = (
-    "`token` events with more `text`, then `done` with the whole answer, or `error` with a problem.",
+    "`token` events with more `text`, then `done` with the complete response, or `error` with a problem.",
     "Eventos `token` con más `text`; al final `done` con la respuesta entera, o `error` con un problema.",
 );
 

@@ -89,7 +89,7 @@ impl Service {
         let way = self.way(method, &path).ok_or_else(|| {
             let detail = format!("{} has no {} {path}", self.name, method.name());
             Problem::not_found("route_unknown", detail)
-                .hint("the operations of the system list its routes")
+                .hint("list the system's operations to see its routes")
                 .param("endpoint")
         })?;
         Ok(InternalRequest {
@@ -104,7 +104,7 @@ impl Service {
 fn parsed(query: &str) -> Result<Vec<(String, String)>, Problem> {
     let uri = format!("/?{query}").parse::<axum::http::Uri>();
     let uri = uri.map_err(|_| {
-        Problem::bad_request("query_invalid", "the endpoint's query is not a query")
+        Problem::bad_request("query_invalid", "the endpoint's query string is malformed")
             .param("endpoint")
     })?;
     let read = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(&uri);
@@ -132,7 +132,7 @@ pub(super) async fn json_of(response: Response) -> Result<(StatusCode, Value), P
     let bytes = bytes.map_err(|_| {
         let detail = format!("the file has more than {FILE_BYTES_MAX} bytes");
         Problem::new(StatusCode::BAD_GATEWAY, "file_too_large", detail)
-            .hint("ask for it at the service's own door")
+            .hint("download it from the service's own port")
     })?;
     if media_type.starts_with("application/json")
         && let Ok(value) = serde_json::from_slice(&bytes)

@@ -124,7 +124,11 @@ fn paths(
     let mut seen: BTreeSet<(&str, Method)> = BTreeSet::new();
     for (index, served) in served.iter().enumerate() {
         if !seen.insert((&served.path, served.method())) {
-            let reason = format!("{} {} is there twice", served.method().name(), served.path);
+            let reason = format!(
+                "{} {} is defined twice",
+                served.method().name(),
+                served.path
+            );
             return Err(refusal(profile, served.route.route.line, reason));
         }
         at.entry(&served.path).or_default().push(index);
@@ -134,13 +138,13 @@ fn paths(
     let reserved = HEALTH.into_iter().chain(RESERVED);
     for path in reserved.chain(webhooks.into_iter().flatten()) {
         let inserted = paths.insert(path, Vec::new());
-        debug_assert!(inserted.is_ok(), "the door's own paths lie apart");
+        debug_assert!(inserted.is_ok(), "the built-in paths do not conflict");
     }
     for (path, indices) in at {
         let first = indices.first().and_then(|index| served.get(*index));
         let line = first.map_or(0, |served| served.route.route.line);
         paths.insert(path, indices).map_err(|error| {
-            let reason = format!("{path} cannot be served beside the other paths: {error}");
+            let reason = format!("{path} conflicts with another path: {error}");
             refusal(profile, line, reason)
         })?;
     }
@@ -153,7 +157,7 @@ fn prepare(route: &Route) -> Result<Prepared, String> {
         let known: Vec<&str> = action::names().collect();
         let near = ultrakv_config::closest(&route.action, known.iter().copied());
         let hint = near.map_or_else(
-            || format!("there are: {}", known.join(", ")),
+            || format!("available actions: {}", known.join(", ")),
             |near| format!("did you mean `{near}`?"),
         );
         return Err(format!("there is no action `{}`; {hint}", route.action));
@@ -242,10 +246,15 @@ fn understands(terms: &ActionSignature, with: &Value) -> Result<(), String> {
         return Ok(());
     };
     let hint = ultrakv_config::closest(unknown, known()).map_or_else(
-        || format!("it takes: {}", known().collect::<Vec<_>>().join(", ")),
+        || {
+            format!(
+                "accepted parameters: {}",
+                known().collect::<Vec<_>>().join(", ")
+            )
+        },
         |near| format!("did you mean `{near}`?"),
     );
     Err(format!(
-        "with: the action does not know `{unknown}`; {hint}"
+        "with: the action has no parameter `{unknown}`; {hint}"
     ))
 }

@@ -89,7 +89,7 @@ impl Endpoint {
                 Err(problem) => Err(problem),
             },
             Err(max) => Err(Problem::busy(format!(
-                "the service works on {max} requests, as many as it may"
+                "the service is at its limit of {max} concurrent requests"
             ))),
         };
         let status = match &answered {
@@ -223,7 +223,7 @@ impl Endpoint {
         shape.fill(&scope(values)).map_err(|error| {
             // Good values and a failing expression: the profile's fault, not the caller's.
             let (file, line) = (&self.service.file, self.route.route.line);
-            tracing::error!(file, line, part, %error, "an expression of a profile failed");
+            tracing::error!(file, line, part, %error, "a profile expression failed");
             Problem::internal("profile_broken")
         })
     }
@@ -254,7 +254,9 @@ pub(super) enum AttemptError {
 impl From<AttemptError> for Problem {
     fn from(halt: AttemptError) -> Self {
         match halt {
-            AttemptError::Changed => Self::busy("others keep changing what this request changes"),
+            AttemptError::Changed => {
+                Self::busy("concurrent requests keep modifying the same resource")
+            }
             AttemptError::Refused(problem) => problem,
         }
     }
@@ -267,6 +269,6 @@ impl From<Problem> for AttemptError {
 }
 
 pub(crate) fn nothing() -> Problem {
-    Problem::not_found("not_there", "there is nothing of that id")
-        .hint("it never was, or its time is over")
+    Problem::not_found("not_there", "there is no resource with that id")
+        .hint("check the id; the resource may have expired")
 }

@@ -100,7 +100,10 @@ impl Finisher {
         };
         let told = webhooks.done(&self.service, (id, kind), self.deadline);
         if let Err(error) = told.await {
-            tracing::warn!(code = error.code(), "nobody is told of what was kept");
+            tracing::warn!(
+                code = error.code(),
+                "could not queue the webhook messages for a stored result"
+            );
         }
     }
 }

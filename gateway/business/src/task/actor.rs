@@ -169,11 +169,7 @@ impl RunnerState {
                 Ok(board) => self.follow(myself, &service, &board),
                 // What runs goes on: whoever takes it over meanwhile is told by the card.
                 Err(error) => {
-                    tracing::debug!(
-                        service,
-                        code = error.code(),
-                        "a board of tasks was not seen"
-                    );
+                    tracing::debug!(service, code = error.code(), "could not read a task board");
                 }
             }
             self.watches.insert(service, watch);
@@ -252,7 +248,7 @@ impl RunnerState {
             if let Err(error) = outcome {
                 tracing::warn!(
                     code = error.code(),
-                    "a task was not given up; another node takes it when this one is silent"
+                    "could not release a task; another node will claim it when this node's heartbeat stops"
                 );
             }
         }

@@ -51,7 +51,7 @@ impl Attempt {
     /// Makes the attempt. When this returns early for want of a store, the claim stands and the next look begins again.
     pub(super) async fn make(self) {
         if let Err(error) = self.try_make().await {
-            tracing::warn!(task = %self.row.id, code = error.code(), "a task waits for its store");
+            tracing::warn!(task = %self.row.id, code = error.code(), "a task is waiting for the task store");
             // The next look begins it again, and that is as soon as this returns.
             tokio::time::sleep(REFUSED_PAUSE).await;
         }
@@ -118,8 +118,8 @@ impl Attempt {
 
     async fn work(&self, card: &Card, progress: Progress) -> Result<Done, Stop> {
         let Some(work) = self.tasks.work(&card.kind) else {
-            let detail = format!("this node knows no work of the kind `{}`", card.kind);
-            let hint = "have all nodes run one version";
+            let detail = format!("this node does not support tasks of kind `{}`", card.kind);
+            let hint = "run the same version on all nodes";
             return Err(Fault::new("task_kind_unknown", detail, hint).into());
         };
         let read = insist!(self.tasks, deadline => async {
@@ -145,8 +145,8 @@ impl Attempt {
         };
         let work = AssertUnwindSafe(work.run(job)).catch_unwind();
         work.await.unwrap_or_else(|_panic| {
-            let detail = "the work broke off by a fault of the server";
-            let hint = "report this with the task's id; the log of the node has the cause";
+            let detail = "the task failed with an internal error";
+            let hint = "report this with the task id; the node's log has the cause";
             Err(Fault::new("task_broke_off", detail, hint).into())
         })
     }
@@ -226,12 +226,12 @@ impl Attempt {
         let tries = self.row.attempt.saturating_sub(card.attempt) + 1;
         let (task, code) = (self.row.id, error.code());
         if tries < SETTLE_TRIES_MAX {
-            tracing::warn!(service, %task, code, tries, "the end of a task is not told yet");
+            tracing::warn!(service, %task, code, tries, "could not queue a task's notification; will retry");
             let claim = (self.me, task);
             let pause = self.tasks.inner.look_every;
             return insist!(self.tasks, deadline => self.tasks.put_off(service, claim, pause, deadline));
         }
-        tracing::error!(service, %task, code, tries, "the end of a task is told to nobody: it cannot be kept");
+        tracing::error!(service, %task, code, tries, "dropped a task's notification: it could not be stored");
         metrics::counter!(UNTOLD, "service" => service.clone()).increment(1);
         insist!(self.tasks, deadline => self.tasks.take_off(service, task, deadline))
     }
@@ -262,13 +262,13 @@ impl Attempt {
 }
 
 fn interrupted() -> Fault {
-    let detail = "the node that ran the task is gone, and the task must not be begun a second time";
-    let hint = "see what it had done, then make a new one";
+    let detail = "the node that ran the task was lost, and the task must not be started twice";
+    let hint = "check what the task already did, then create a new one";
     Fault::new("task_interrupted", detail, hint)
 }
 
 fn gave_up() -> Fault {
-    let detail = format!("{DEATHS_MAX} nodes were gone while they ran the task");
-    let hint = "the logs of these nodes say why they ended; make the task anew when that is mended";
+    let detail = format!("{DEATHS_MAX} nodes were lost while running the task");
+    let hint = "find the cause in those nodes' logs, fix it, then create the task again";
     Fault::new("task_given_up", detail, hint)
 }

@@ -188,7 +188,10 @@ impl Tasks {
             .delete(RecordRef::of(service, &name), deadline)
             .await
         {
-            tracing::debug!(code = error.code(), "a task stays until its time is over");
+            tracing::debug!(
+                code = error.code(),
+                "could not delete a task; it stays until it expires"
+            );
         }
     }
 

@@ -328,11 +328,11 @@ pub(crate) async fn off_thread<T: Send + 'static>(
             outcome.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))
         }
         Err(panicked) => {
-            tracing::error!(%panicked, "computing a document panicked");
+            tracing::error!(%panicked, "document rendering panicked");
             let hint = "try another format, and report this with the document";
             Err(Fault::new(
                 "export_failed",
-                "the document could not be computed",
+                "the document could not be rendered",
                 hint,
             ))
         }
@@ -341,7 +341,7 @@ pub(crate) async fn off_thread<T: Send + 'static>(
 
 fn fault(error: &ProcessError) -> Fault {
     if let ProcessError::Model { reason } = error {
-        tracing::error!(%reason, "the model failed on a document");
+        tracing::error!(%reason, "the model failed to generate a document");
     }
     Fault {
         retry_after_s: error.retry_after_s(),

@@ -16,7 +16,7 @@ use crate::workflow::WORKFLOWS_MAX;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TaskError {
     /// The service has as many open tasks as it may.
-    #[error("{OPEN_MAX} tasks of the service wait or run")]
+    #[error("the service is at its limit of {OPEN_MAX} queued or running tasks")]
     Full,
     /// There is no such task.
     #[error("there is no such task")]
@@ -37,16 +37,16 @@ pub enum TaskError {
     #[error("there is no such workflow")]
     WorkflowMissing,
     /// The service keeps as many workflows as it may.
-    #[error("the service keeps {WORKFLOWS_MAX} workflows")]
+    #[error("the service is at its limit of {WORKFLOWS_MAX} workflows")]
     ShelfFull,
     /// Something is larger than a task may hold.
-    #[error("a task holds at most {PARCEL_BYTES_MAX} bytes in one piece")]
+    #[error("a task's input, state or file is limited to {PARCEL_BYTES_MAX} bytes")]
     TooLarge,
     /// Too many change the same at once.
-    #[error("too many tasks change at the same time")]
+    #[error("too many tasks are being updated at the same time")]
     Contended,
     /// What is stored is not what was written, or is of another version of this program.
-    #[error("what is stored of the task cannot be read")]
+    #[error("the stored task cannot be read")]
     Unreadable,
     /// The cluster does not know the service.
     #[error(transparent)]
@@ -81,21 +81,23 @@ impl TaskError {
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Full => "wait for one to end, or cancel one",
+            Self::Full => "wait for a task to end, or cancel one",
             Self::Missing => {
-                "it was never made, was deleted, or ended long ago; the service's list shows those there are"
+                "check the id in the service's task list; the task may have been deleted or have expired"
             }
             Self::FileMissing => {
-                "it has not ended yet, or made no such file; its status tells its files"
+                "wait for the task to end; its status lists the files that it produced"
             }
-            Self::Over => "nothing more will happen to it; make a new one",
-            Self::Unpausable => "cancel it, or let it end; workflows can be paused",
+            Self::Over => "create a new task; an ended task cannot be changed",
+            Self::Unpausable => "cancel it or let it finish; only workflows can be paused",
             Self::NotPaused => "pause it first",
-            Self::WorkflowMissing => "the service's list shows those there are",
-            Self::ShelfFull => "delete one that is no longer used",
+            Self::WorkflowMissing => "list the service's workflows to find a valid id",
+            Self::ShelfFull => "delete a workflow that is no longer used",
             Self::TooLarge => "split the work into smaller tasks",
             Self::Contended => "retry after the time in Retry-After",
-            Self::Unreadable => "have all nodes run one version; if they do, report this",
+            Self::Unreadable => {
+                "run the same version on all nodes; if they already do, report this"
+            }
             Self::Service(error) => error.hint(),
             Self::Entry(error) => error.hint(),
         }

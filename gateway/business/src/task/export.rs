@@ -126,7 +126,7 @@ fn warnings(order: &Order, scores: &Scores) -> Vec<String> {
         )
     } else {
         format!(
-            "the document scores {:.2}, and the level asked for needs {wanted:.2}",
+            "the document scores {:.2}, but the requested quality level needs {wanted:.2}",
             scores.overall
         )
     };

@@ -49,7 +49,7 @@ impl Serialize for TaskId {
 impl<'de> Deserialize<'de> for TaskId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        Self::parse(&text).ok_or_else(|| serde::de::Error::custom("not the name of a task"))
+        Self::parse(&text).ok_or_else(|| serde::de::Error::custom("not a task id"))
     }
 }
 

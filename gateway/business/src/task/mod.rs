@@ -162,7 +162,7 @@ impl Tasks {
             let within = self.inner.clock.remaining(deadline);
             if tokio::time::timeout(within, left).await.is_err() {
                 tracing::warn!(
-                    "tasks were not given up in time; other nodes take them when this one is silent"
+                    "tasks were not released in time; other nodes will claim them when this node's heartbeat stops"
                 );
             }
         }

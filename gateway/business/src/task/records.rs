@@ -264,7 +264,7 @@ impl Records {
             if let Err(error) = self.delete(RecordRef::of(service, &name), deadline).await {
                 tracing::debug!(
                     code = error.code(),
-                    "a piece of a task stays until its time is over"
+                    "could not delete a chunk of a task's data; it stays until it expires"
                 );
                 return;
             }

@@ -108,7 +108,7 @@ impl Job {
     /// A fault when it cannot be: it was written by another version.
     pub fn order<T: DeserializeOwned>(&self) -> Result<T, Fault> {
         serde_json::from_slice(&self.input).map_err(|error| {
-            let hint = "have all nodes run one version, and make the task anew";
+            let hint = "run the same version on all nodes, then create the task again";
             Fault::new("task_unreadable", error.to_string(), hint)
         })
     }

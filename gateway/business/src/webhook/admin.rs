@@ -21,14 +21,14 @@ pub fn router() -> OpenApiRouter<BusinessState> {
         .routes(routes!(remove))
 }
 
-/// Messages about ended tasks.
+/// The status of webhook deliveries.
 #[derive(Debug, Serialize, ToSchema)]
 struct WebhooksAnswer {
-    /// One for each service whose tasks somebody is told of.
+    /// One report for each service that has a webhook.
     services: Vec<WebhookReport>,
 }
 
-/// Who is told of ended tasks in the whole cluster, and what became of the messages: the newest 50 of each service, and how many there were.
+/// Lists the cluster's webhooks and their deliveries: totals, and each service's 50 most recent messages.
 #[utoipa::path(get, path = "/v1/webhooks", tag = "node",
     responses((status = 200, description = "Every service that has a webhook.", body = WebhooksAnswer)))]
 async fn webhooks(
@@ -43,10 +43,10 @@ async fn webhooks(
     Ok(Json(WebhooksAnswer { services }))
 }
 
-/// Removes a webhook that a caller registered, whoever that was. Messages that still wait for it are not sent.
+/// Removes a webhook that any caller registered. Its queued messages are not sent.
 #[utoipa::path(delete, path = "/v1/webhooks/{webhook_id}", tag = "node",
-    params(("webhook_id" = String, Path, description = "Its name, as `registered` has it.")),
-    responses((status = 200, description = "It is told of nothing any more.", body = RemovedAnswer)))]
+    params(("webhook_id" = String, Path, description = "The webhook's id, as listed in `registered`.")),
+    responses((status = 200, description = "The webhook was removed.", body = RemovedAnswer)))]
 async fn remove(
     State(state): State<BusinessState>,
     caller: Caller,

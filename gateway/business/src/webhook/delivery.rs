@@ -145,8 +145,8 @@ impl DeliveryWorker {
         if status.is_success() {
             return Ok(status);
         }
-        let detail = format!("`{}` answered {status}", target.name());
-        let hint = "see the log of the server that was told; it has to answer 2xx";
+        let detail = format!("`{}` responded with {status}", target.name());
+        let hint = "see the receiver's log; it must respond with 2xx";
         Err(DeliveryFailure {
             fault: Fault::new("webhook_refused", detail, hint),
             may_retry: is_passing(status),
@@ -169,7 +169,7 @@ impl DeliveryWorker {
             .as_ref()
             .and_then(|found| Secrets::of_caller(&found.secret));
         let (Some(found), Some(secrets)) = (found, secrets) else {
-            let hint = "register it again to be told of what happens from then on";
+            let hint = "register the webhook again to receive later events";
             return Err(DeliveryFailure {
                 fault: Fault::new("webhook_removed", "the webhook was removed", hint),
                 may_retry: false,
@@ -231,10 +231,10 @@ fn unsent(error: OutboundError) -> DeliveryFailure {
 /// Whoever registered the webhook could not do so now.
 fn disowned(problem: &Problem) -> DeliveryFailure {
     let detail = format!(
-        "who registered the webhook is refused: {}",
+        "the credential that registered the webhook is rejected: {}",
         problem.detail()
     );
-    let hint = "remove it, or register it again with a proof that is good";
+    let hint = "remove the webhook, or register it again with a valid credential";
     DeliveryFailure {
         fault: Fault::new(problem.code(), detail, hint),
         // Nobody can say whether the proof is good.
@@ -313,7 +313,7 @@ mod tests {
         let tried = RetryState {
             attempts: 3,
             next_ms: Some(7),
-            last_error: Some("`hooks` answered 500".to_owned()),
+            last_error: Some("`hooks` responded with 500".to_owned()),
         };
         let saved = serde_json::to_vec(&tried).expect("plain data");
         assert_eq!(RetryState::read(Some(&saved)), tried);

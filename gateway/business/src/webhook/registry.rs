@@ -21,13 +21,13 @@ pub(super) const REGISTERED_MAX: usize = 8;
 /// How a task ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 pub(crate) enum TaskEvent {
-    /// Well.
+    /// The task succeeded.
     #[serde(rename = "task.completed")]
     Completed,
-    /// With an error.
+    /// The task failed.
     #[serde(rename = "task.failed")]
     Failed,
-    /// Before its time, because somebody wanted it.
+    /// The task was cancelled.
     #[serde(rename = "task.cancelled")]
     Cancelled,
 }

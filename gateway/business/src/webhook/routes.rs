@@ -26,20 +26,20 @@ pub fn router() -> OpenApiRouter<BusinessState> {
 /// The webhooks of a service.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RegisteredAnswer {
-    /// The oldest first.
+    /// The webhooks, oldest first.
     webhooks: Vec<WebhookAnswer>,
 }
 
-/// What is told of nothing any more.
+/// A removed webhook.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RemovedAnswer {
-    /// The name that it had.
+    /// The webhook's id.
     pub(crate) webhook_id: String,
 }
 
-/// The webhooks that were registered for the caller's service, without their secrets.
+/// Lists the webhooks of the caller's service, without their secrets.
 #[utoipa::path(get, path = "/api/v1/webhooks", tag = "webhooks",
-    responses((status = 200, description = "Every one of them.", body = RegisteredAnswer)))]
+    responses((status = 200, description = "The registered webhooks.", body = RegisteredAnswer)))]
 pub(crate) async fn list_webhooks(
     State(state): State<BusinessState>,
     caller: Caller,
@@ -49,12 +49,12 @@ pub(crate) async fn list_webhooks(
     Ok(Answer(RegisteredAnswer { webhooks }))
 }
 
-/// Has a URL told of tasks that end: those of the caller's service, and of the services whose routes its door has too.
+/// Registers a URL to notify when tasks end. It covers the caller's service and the services that it mounts.
 #[utoipa::path(post, path = "/api/v1/webhooks", tag = "webhooks",
     request_body = WebhookBody,
     responses(
-        (status = 201, description = "It is told from now on.", body = WebhookAnswer),
-        (status = 409, description = "There are as many as may be, or no tasks to tell of.",
+        (status = 201, description = "The webhook is registered.", body = WebhookAnswer),
+        (status = 409, description = "The limit of webhooks is reached, or no service has tasks.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 pub(crate) async fn register_webhook(
@@ -67,11 +67,11 @@ pub(crate) async fn register_webhook(
     Ok((StatusCode::CREATED, Answer(registered)))
 }
 
-/// Removes a webhook. Messages that still wait for it are not sent.
+/// Removes a webhook. Its queued messages are not sent.
 #[utoipa::path(delete, path = "/api/v1/webhooks/{webhook_id}", tag = "webhooks",
-    params(("webhook_id" = String, Path, description = "Its name, as it was told when it was registered.")),
+    params(("webhook_id" = String, Path, description = "The id that was returned at registration.")),
     responses(
-        (status = 200, description = "It is told of nothing any more.", body = RemovedAnswer),
+        (status = 200, description = "The webhook was removed.", body = RemovedAnswer),
         (status = 404, description = "The service has no such webhook.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]

@@ -22,17 +22,17 @@ use crate::task::TaskId;
 /// The longest URL that is kept.
 const URL_BYTES_MAX: usize = 2_000;
 
-/// Who wants to be told, and of what.
+/// A webhook to register.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct WebhookBody {
-    /// Where messages are sent to. It lies below a server of the node's settings that callers may name.
+    /// The destination URL. It must be under a configured target that callers are allowed to use.
     #[schema(example = "http://hooks.example/tasks", max_length = 2000)]
     url: String,
-    /// What is told.
+    /// The events to send.
     #[schema(example = json!(["task.completed", "task.failed"]), min_items = 1)]
     events: Vec<TaskEvent>,
-    /// What messages are signed with: `whsec_` and 24 to 64 bytes in base64, or any other text. It is never shown again.
+    /// The signing secret: `whsec_` followed by 24 to 64 bytes in base64, or any other string. It is never returned.
     #[schema(example = "webhook-secret", format = Password, min_length = 8, max_length = 128)]
     secret: String,
 }
@@ -40,17 +40,17 @@ pub(crate) struct WebhookBody {
 /// A webhook, without its secret.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct WebhookAnswer {
-    /// Its name.
+    /// The webhook's id.
     #[schema(example = "0198f7a0-0000-7000-8000-0000000000ab")]
     webhook_id: String,
-    /// Where messages are sent to.
+    /// The destination URL.
     url: String,
-    /// What is told.
+    /// The events that are sent.
     events: BTreeSet<TaskEvent>,
-    /// Whose tasks.
+    /// The services whose tasks are reported.
     #[schema(example = json!(["bul"]))]
     services: Vec<String>,
-    /// Since when.
+    /// When it was registered.
     created_at: String,
 }
 
@@ -83,10 +83,14 @@ pub(crate) async fn register(
     let webhooks = webhooks.map_err(|error| Problem::from(error).param("url"))?;
     let wrong = [
         ("url", "is too long", body.url.len() > URL_BYTES_MAX),
-        ("events", "names nothing to tell of", body.events.is_empty()),
+        (
+            "events",
+            "must list at least one event",
+            body.events.is_empty(),
+        ),
         (
             "secret",
-            "is neither a text of 8 to 128 characters nor `whsec_` and 24 to 64 bytes in base64",
+            "must be a string of 8 to 128 characters, or `whsec_` followed by 24 to 64 bytes in base64",
             Secrets::of_caller(&body.secret).is_none(),
         ),
     ];
@@ -118,7 +122,10 @@ pub(crate) async fn register(
         let id = new.id.to_string();
         let whose = Some(caller.service.as_str());
         if let Err(problem) = remove(state, (caller, whose), &id, deadline).await {
-            tracing::warn!(code = problem.code(), "a part of a webhook stays");
+            tracing::warn!(
+                code = problem.code(),
+                "could not roll back a partly registered webhook"
+            );
         }
         return Err(refusal);
     }
@@ -211,13 +218,14 @@ fn services(state: &BusinessState, caller: &Caller) -> Result<Vec<String>, Probl
 }
 
 fn full(service: &str) -> Problem {
-    let told = format!("{REGISTERED_MAX} webhooks are told of the tasks of {service}");
+    let told =
+        format!("the limit of {REGISTERED_MAX} webhooks for the tasks of {service} is reached");
     Problem::new(StatusCode::CONFLICT, "webhooks_full", told)
         .hint("remove one that is no longer used; GET on the same path lists them")
 }
 
 fn no_tasks() -> Problem {
-    let told = "no service here has tasks that could be told of";
+    let told = "no service on this node has tasks to report";
     Problem::new(StatusCode::CONFLICT, "no_tasks", told)
         .hint("start the node with its services: `ultrakv start --services`")
 }

@@ -51,7 +51,7 @@ pub fn capability(agent_name: &str, name: &str) -> Result<&'static Capability, F
         Fault::new(
             "capability_unknown",
             detail,
-            format!("it has: {}", known.join(", ")),
+            format!("use one of: {}", known.join(", ")),
         )
     })
 }

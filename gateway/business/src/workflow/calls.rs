@@ -106,7 +106,7 @@ async fn send(outbound: &Outbound, target: &str, call: Call) -> Result<Value, Re
         return Ok(json!({ "status": status.as_u16(), "body": body }));
     }
     let may_retry = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-    let detail = format!("`{}` answered {status}", target.name());
+    let detail = format!("`{}` responded with {status}", target.name());
     let hint = "correct the step, or see the log of the server that was called";
     Err(Refused {
         fault: Fault::new("call_refused", detail, hint),

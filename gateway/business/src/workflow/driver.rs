@@ -88,7 +88,7 @@ impl Work for Workflows {
 /// When it was written by another version.
 pub fn run_of(saved: &[u8]) -> Result<Run, TaskError> {
     serde_json::from_slice(saved).map_err(|error| {
-        tracing::error!(%error, "a run of a workflow cannot be read");
+        tracing::error!(%error, "a workflow run cannot be read");
         TaskError::Unreadable
     })
 }
@@ -245,11 +245,11 @@ impl Driver {
                 let done =
                     AssertUnwindSafe(steps.perform(&around, &start, deadline)).catch_unwind();
                 let done = done.await.unwrap_or_else(|_panic| {
-                    let hint = "report this with the workflow; the log of the node has the cause";
+                    let hint = "report this with the workflow; the node's log has the cause";
                     Err(Refused {
                         fault: Fault::new(
                             "step_broke_off",
-                            "the step broke off by a fault of the server",
+                            "the step failed with an internal error",
                             hint,
                         ),
                         may_retry: false,
@@ -301,7 +301,7 @@ impl Driver {
             Fault::new(
                 "workflow_failed",
                 "the run ended without a result",
-                "see its steps",
+                "check the status of its steps",
             )
         };
         fault.unwrap_or_else(unsaid).into()
@@ -319,7 +319,7 @@ fn adoption(run: &Run) -> Vec<Event> {
     let failed = lost.map(|(ticket, _)| Event::Failed {
         ticket: *ticket,
         reason:
-            "the node that did this step is gone; it may have been done, and must not be done twice"
+            "the node that ran this step was lost; the step may have completed and must not be repeated"
                 .to_owned(),
         may_retry: false,
     });

@@ -22,14 +22,14 @@ use crate::process::{ProcessError, ProcessEvent, ProcessStream};
 /// How long a stream may be silent before a comment is sent.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// One event of a stream, as its reader gets it.
+/// One server-sent event.
 #[derive(Debug, ToSchema)]
 #[expect(
     dead_code,
     reason = "this type documents events; they are written by hand"
 )]
 pub(crate) struct ServerSentEvent {
-    /// What it tells: the name of the event, `message` where it has none.
+    /// The event's name; `message` if it has none.
     #[schema(example = "token")]
     event: String,
     /// A JSON object; `[DONE]` at the end of a stream in `OpenAI`'s protocol.

@@ -77,10 +77,10 @@ pub fn accepted(headers: &HeaderMap) -> Result<Accepted, Problem> {
     if accepted.json || accepted.events {
         return Ok(accepted);
     }
-    let detail = format!("this route answers with {JSON} or {EVENT_STREAM}");
+    let detail = format!("this route responds with {JSON} or {EVENT_STREAM}");
     Err(
         Problem::new(StatusCode::NOT_ACCEPTABLE, "not_acceptable", detail)
-            .hint("send one of them, or */*, in the header accept"),
+            .hint("send one of them, or */*, in the Accept header"),
     )
 }
 

@@ -334,7 +334,7 @@ impl RequestContext {
                 inner.recorder.blocks_stored.fetch_add(1, Ordering::Relaxed);
                 return;
             }
-            Ok(false) => tracing::debug!("the cache did not take a block"),
+            Ok(false) => tracing::debug!("the cache did not admit a block"),
             Err(CacheUnavailable(code)) => tracing::warn!(code, "a block could not be stored"),
         }
         inner
@@ -425,7 +425,7 @@ impl Inner {
         self.recorder
             .lookups_in_doubt
             .fetch_add(1, Ordering::Relaxed);
-        tracing::warn!(what, code, "a lookup is in doubt and counts as a miss");
+        tracing::warn!(what, code, "a cache lookup failed and counts as a miss");
     }
 }
 

@@ -13,7 +13,7 @@ use ultrakv_gateway_core::problem::Problem;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProcessError {
     /// Every generation slot is taken and the queue is full.
-    #[error("all {running} generation slots are taken and {queued} requests wait already")]
+    #[error("all {running} generation slots are in use and {queued} requests are queued")]
     Busy {
         /// Generations running.
         running: usize,
@@ -24,7 +24,7 @@ pub enum ProcessError {
     },
     /// The request would wait longer for a slot than its service lets callers wait.
     #[error(
-        "a generation slot is free for this request in about {wait:.1?}; its service lets callers wait {wait_max:?}"
+        "the estimated wait for a generation slot is {wait:.1?}; the service's limit is {wait_max:?}"
     )]
     QueueTooLong {
         /// How long it would wait.
@@ -33,16 +33,16 @@ pub enum ProcessError {
         wait_max: Duration,
     },
     /// The request's deadline passed; its generation was stopped if nobody else waited for it.
-    #[error("the request was not answered within its time limit")]
+    #[error("the request timed out")]
     Deadline,
     /// The caller's quota of tokens is used up.
-    #[error("the tokens that this proof may have computed are used up")]
+    #[error("this credential's quota of computed tokens is used up")]
     QuotaUsedUp {
         /// When something is there again.
         room_in: Duration,
     },
     /// The request would be answered too late.
-    #[error("the request cannot be answered within its time limit: too much goes before it")]
+    #[error("the request cannot finish before its deadline: too much work is queued ahead of it")]
     TooLate {
         /// When one like it is thought to be in time.
         room_in: Duration,
@@ -51,7 +51,7 @@ pub enum ProcessError {
     #[error("the gateway is not accepting generations at the moment")]
     Stopped,
     /// The computation this request waited for ended without an answer.
-    #[error("the computation ended without an answer")]
+    #[error("the generation ended without a response")]
     Lost,
     /// The prompt does not fit in the model's context.
     #[error("the prompt has {tokens} tokens; the model's context holds {context_tokens}")]
@@ -62,10 +62,10 @@ pub enum ProcessError {
         context_tokens: usize,
     },
     /// The prompt has no token.
-    #[error("the prompt has no token")]
+    #[error("the prompt has no tokens")]
     PromptEmpty,
     /// The model cannot take this input.
-    #[error("the model does not take this input: {reason}")]
+    #[error("the model does not accept this input: {reason}")]
     Unsuitable {
         /// Which part of it.
         fault: Fault,
@@ -79,19 +79,19 @@ pub enum ProcessError {
         service: String,
     },
     /// None of the model's servers answers.
-    #[error("none of the model's servers answers")]
+    #[error("no model server is responding")]
     ServersAway,
     /// The model's server refuses the request as wrong.
-    #[error("the model's server refuses the request: {reason}")]
+    #[error("the model server rejected the request: {reason}")]
     Refused {
         /// What it said.
         reason: String,
     },
     /// What was said in the conversation cannot be read, or the answer not be added.
-    #[error("the conversation is out of reach: {0}")]
+    #[error("the conversation is unavailable: {0}")]
     Entry(EntryError),
     /// Another message of the same conversation was answered meanwhile.
-    #[error("another message of this conversation was answered meanwhile")]
+    #[error("another message of this conversation was answered in the meantime")]
     ConversationMoved,
     /// What was said in the conversation is longer than can be kept.
     #[error("the conversation is longer than {bytes_max} bytes")]
@@ -164,7 +164,7 @@ impl ProcessError {
                  or process.queue_max."
             }
             Self::Deadline => {
-                "Ask for fewer tokens, or allow more time, by the request's x-request-timeout or limits.request_timeout."
+                "Request fewer tokens, or allow more time with x-request-timeout or limits.request_timeout."
             }
             Self::QueueTooLong { .. } => {
                 "Retry after the time in Retry-After, or raise the service's wait_max."
@@ -173,26 +173,26 @@ impl ProcessError {
                 "Retry after the time in Retry-After, or ask the operator for a larger quota."
             }
             Self::TooLate { .. } => {
-                "Retry after the time in Retry-After, ask for fewer tokens, or give the request more time."
+                "Retry after the time in Retry-After, request fewer tokens, or allow more time."
             }
             Self::Stopped => "Retry in a second; the supervisor restarts the gateway.",
-            Self::Lost => "Retry; the log of this node says why the computation ended.",
+            Self::Lost => "Retry; this node's log says why the generation ended.",
             Self::PromptTooLong { .. } => {
-                "Shorten the prompt, or serve a model with a longer context; input is never cut."
+                "Shorten the prompt, or serve a model with a longer context; input is never truncated."
             }
             Self::PromptEmpty => "Send at least one character.",
             Self::Unsuitable { .. } => "Correct the named parameter.",
             Self::UnknownService { .. } => "Use a service named under `services` in the settings.",
             Self::ServersAway => {
-                "Retry after the time in Retry-After; /v1/outbound on the admin door tells how they are doing."
+                "Retry after the time in Retry-After; /v1/outbound on the admin listener shows the servers' status."
             }
-            Self::Refused { .. } => "Correct what it names.",
+            Self::Refused { .. } => "Correct the request as the server's message says.",
             Self::Entry(error) => error.hint(),
             Self::ConversationMoved => {
-                "Send one message of a conversation at a time; this one is not part of it."
+                "Send a conversation's messages one at a time; this message was not added to it."
             }
-            Self::ConversationTooLong { .. } => "Begin a new session_id.",
-            Self::Model { .. } => "Retry once; if it persists, the log of this node has the cause.",
+            Self::ConversationTooLong { .. } => "Start a new conversation with another session_id.",
+            Self::Model { .. } => "Retry once; if it persists, this node's log has the cause.",
         }
     }
 
@@ -321,7 +321,7 @@ mod tests {
         };
         assert_eq!(
             long.to_string(),
-            "a generation slot is free for this request in about 7.0s; its service lets callers wait 5s"
+            "the estimated wait for a generation slot is 7.0s; the service's limit is 5s"
         );
         check(long, Some(3));
         let room_in = time(90_000);

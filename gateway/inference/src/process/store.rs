@@ -19,7 +19,7 @@ use crate::process::request::KeepHints;
 
 /// The cache failed or timed out. Carries the stable code of the cause, for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the cache is in doubt: {0}")]
+#[error("the cache is unavailable: {0}")]
 pub(crate) struct CacheUnavailable(pub(crate) &'static str);
 
 /// A block read from the cache. Its pages stay while `payload` or a clone of it lives.

@@ -58,7 +58,7 @@ impl Store for ClusterHandle {
             let deadline = cluster.clock().deadline(HINT_WITHIN);
             let heard = cluster.expect(&domain, &coming.chain, ms, deadline).await;
             if let Err(error) = heard {
-                tracing::debug!(%error, "a hint was not heard");
+                tracing::debug!(%error, "a cache hint was not delivered");
             }
         }
         .boxed()

@@ -9,34 +9,34 @@ use ultrakv_gateway_inference::service_actor::ServiceStats;
 use ultrakv_gateway_inference::stats::{Figures, ratio};
 use utoipa::ToSchema;
 
-/// The figures of the node since it started.
+/// The node's statistics since it started.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct StatsAnswer {
-    /// Answered requests that the cache shortened: (response hits + prefix hits) / answered.
+    /// (Response hits + prefix hits) / successful requests.
     hit_rate: f64,
-    /// 1 - `hit_rate`; 0 before the first answer.
+    /// 1 - `hit_rate`; 0 before the first response.
     miss_rate: f64,
-    /// Requests to the process path, with or without an answer.
+    /// Inference requests, including failed ones.
     total_requests: u64,
-    /// Requests answered by a stored answer.
+    /// Requests served from the response cache.
     cached_requests: u64,
-    /// Used bytes as a part of the budget, 0 to 1.
+    /// Used bytes as a fraction of the budget, 0 to 1.
     memory_usage: f64,
-    /// Mean latency of whole answers.
+    /// Mean latency of complete responses.
     average_latency_ms: f64,
-    /// Half of the answers took at most this.
+    /// Median latency.
     p50_latency_ms: f64,
-    /// 95 of 100 answers took at most this.
+    /// 95th percentile of latency.
     p95_latency_ms: f64,
-    /// 99 of 100 answers took at most this.
+    /// 99th percentile of latency.
     p99_latency_ms: f64,
-    /// Answers a second over the last minute.
+    /// Responses per second over the last minute.
     throughput_rps: f64,
     /// Seconds since the gateway started.
     uptime_seconds: f64,
-    /// The calling service's own part, since its actor started; null when that does not answer.
+    /// The calling service's statistics since its actor started; null if the actor does not respond.
     service: Option<ServiceStats>,
-    /// The process path in detail.
+    /// Inference statistics.
     process: ProcessFigures,
     /// Blocks and entries in detail.
     cache: CacheAnswer,
@@ -44,32 +44,32 @@ pub(super) struct StatsAnswer {
     memory: MemoryAnswer,
 }
 
-/// The process path.
+/// Inference statistics.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct ProcessFigures {
     /// Requests that continued from a cached prefix.
     prefix_hits: u64,
-    /// Requests that shared the answer of an equal request in progress.
+    /// Requests that shared the response of an identical request in progress.
     coalesced_requests: u64,
     /// Requests that found nothing cached.
     misses: u64,
-    /// Requests without an answer.
+    /// Failed requests.
     errors: u64,
     /// Prompt tokens that did not have to be computed.
     tokens_reused: u64,
-    /// Prompt tokens that had to be.
+    /// Prompt tokens that were computed.
     tokens_computed: u64,
     /// Tokens generated.
     tokens_generated: u64,
     /// Generations in progress.
     generations_active: usize,
-    /// Requests that wait for one.
+    /// Requests waiting for a generation slot.
     generations_queued: usize,
-    /// Whole answers from the response cache.
+    /// Latency of responses served from the response cache.
     latency_response_hit: LatencyAnswer,
     /// Time to first token with a cached prefix.
     first_token_warm: LatencyAnswer,
-    /// Time to first token with everything computed.
+    /// Time to first token without a cached prefix.
     first_token_cold: LatencyAnswer,
 }
 
@@ -91,15 +91,15 @@ pub(super) struct LatencyAnswer {
 /// Blocks and entries.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct CacheAnswer {
-    /// Shards that answered.
+    /// Shards that responded.
     shards: usize,
-    /// Blocks that can be found.
+    /// Readable blocks.
     blocks: u64,
     /// Tokens they cover.
     tokens: u64,
     /// The budget in tokens, when there is one.
     tokens_max: Option<u64>,
-    /// Entries, such as stored answers.
+    /// Entries, such as cached responses.
     entries: u64,
     /// Lookups of single blocks.
     block_lookups: u64,
@@ -109,9 +109,9 @@ pub(super) struct CacheAnswer {
     block_hit_rate: f64,
     /// Blocks stored.
     blocks_stored: u64,
-    /// Blocks evicted for room.
+    /// Blocks evicted to free memory.
     blocks_evicted: u64,
-    /// Blocks gone by time.
+    /// Blocks that expired.
     blocks_expired: u64,
     /// Leases open.
     leases: u64,
@@ -132,14 +132,14 @@ pub(super) struct MemoryAnswer {
     resident_bytes: u64,
 }
 
-/// What a purge dropped.
+/// The result of clearing a cache.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct ClearAnswer {
     /// The caller's service.
     service: String,
-    /// Whose cache was cleared: a share group is cleared as a whole.
+    /// The owner of the cleared cache; a share group is cleared as a whole.
     shares: String,
-    /// The domain's generation from now on: nothing stored before can be named any more.
+    /// The domain's new generation. Data stored under earlier generations is unreachable.
     generation: u64,
     /// Blocks dropped.
     blocks: u64,
@@ -147,21 +147,21 @@ pub(super) struct ClearAnswer {
     entries: u64,
 }
 
-/// The documented health report.
+/// A detailed health report.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct HealthAnswer {
     /// `healthy` or `unhealthy`. A cold cache is healthy.
     #[schema(example = "healthy")]
     status: &'static str,
-    /// The parts.
+    /// The status of each component.
     components: Components,
-    /// The figures to look at first.
+    /// Key metrics.
     metrics: HealthMetrics,
-    /// What was checked, and what was found.
+    /// The checks and their results.
     checks: Vec<CheckAnswer>,
 }
 
-/// The documented parts.
+/// The status of each component.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Components {
     /// `healthy` or `unhealthy`.
@@ -175,14 +175,14 @@ pub(super) struct Components {
     persistence: &'static str,
 }
 
-/// The documented figures.
+/// Key metrics.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct HealthMetrics {
-    /// Used bytes as a part of the budget, 0 to 1.
+    /// Used bytes as a fraction of the budget, 0 to 1.
     memory_usage: f64,
     /// Blocks and entries.
     cache_size: u64,
-    /// Requests in progress or waiting on the process path.
+    /// Inference requests running or queued.
     active_sessions: u64,
 }
 
@@ -191,13 +191,13 @@ pub(super) struct HealthMetrics {
 pub(crate) struct CheckAnswer {
     /// What was checked.
     pub(crate) name: &'static str,
-    /// Whether it is as it must be.
+    /// Whether the check passed.
     pub(crate) ok: bool,
     /// What was found.
     pub(crate) detail: String,
 }
 
-/// The shortest health report.
+/// A one-word health status.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct ShortHealth {
     /// `healthy` or `unhealthy`.

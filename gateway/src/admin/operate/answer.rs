@@ -4,16 +4,16 @@ use serde::Serialize;
 use ultrakv_cluster::{JobReport, JoinReport, LayoutReport, NodeLayout};
 use utoipa::ToSchema;
 
-/// Where the slots are, and where they are to be.
+/// The current and the planned assignment of slots.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct LayoutAnswer {
-    /// The node that answers.
+    /// The responding node.
     node_id: String,
-    /// The number of the plan that targets follow; 0 before the first plan.
+    /// The number of the current plan; 0 before the first.
     plan: u64,
-    /// Slots that are not yet as the plan wants them.
+    /// Slots that do not match the plan yet.
     unsettled: u32,
-    /// Every member that did not leave, by id.
+    /// Every member that has not left, ordered by id.
     nodes: Vec<NodeLayoutAnswer>,
 }
 
@@ -35,11 +35,11 @@ struct NodeLayoutAnswer {
     quota: u32,
     /// Slots that it owns, of 16 384.
     owned: u32,
-    /// Slots that it holds in sync for another owner.
+    /// Slots of which it is an in-sync replica for another owner.
     followers: u32,
-    /// Slots that the plan wants it to own.
+    /// Slots that the plan assigns to it.
     target_owned: u32,
-    /// Slots, of those that it has or is to have, that are not yet as the plan wants them.
+    /// Its current or planned slots that do not match the plan yet.
     unsettled: u32,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct JobsAnswer {
     jobs: Vec<JobAnswer>,
 }
 
-/// A job, as far as it has come.
+/// A job and its progress.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct JobAnswer {
     /// Its id.
@@ -59,35 +59,35 @@ pub(super) struct JobAnswer {
     /// `join`, `drain` or `rebalance`.
     #[schema(example = "drain")]
     kind: &'static str,
-    /// The member it is about; null when it is about all.
+    /// The member that the job concerns; null if it concerns all.
     node_id: Option<String>,
     /// Whether the member leaves the cluster once it is drained.
     leave: bool,
     /// `running`, `cancelling`, `done`, `cancelled` or `failed`.
     #[schema(example = "running")]
     state: &'static str,
-    /// Why it stands so.
+    /// The reason for its state.
     reason: String,
     /// Slots that are settled, of `total`.
     done: u32,
     /// Slots that it has to settle.
     total: u32,
-    /// The most bytes a second that each node may move for it; null when the nodes' own setting counts.
+    /// The job's transfer limit per node, in bytes per second; null if each node's own setting applies.
     throttle_bytes_per_second: Option<u64>,
-    /// When it was asked for.
+    /// When the job was created.
     created_unix_ms: u64,
 }
 
-/// How a joining node was received.
+/// The result of joining a cluster.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct JoinAnswer {
     /// The node that joined: this one.
     node_id: String,
-    /// The cluster's name, as its certificates have it.
+    /// The cluster's name, as in its certificates.
     cluster: String,
-    /// Members, the new one among them.
+    /// The number of members, including the new one.
     members: u32,
-    /// The job that gives it its slots; null while none has begun.
+    /// The job that moves slots to the node; null if none has started.
     job: Option<JobAnswer>,
 }
 

@@ -21,9 +21,12 @@ impl<S: Send + Sync> FromRequestParts<S> for NodeNamed {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let text = id(parts, state).await?;
         NodeId::parse(&text).map(Self).ok_or_else(|| {
-            Problem::bad_request("node_id_invalid", "the path names no node's id")
-                .hint("an id is 32 hexadecimal digits in lower case; /v1/cluster/layout lists them")
-                .param("id")
+            Problem::bad_request(
+                "node_id_invalid",
+                "the path does not contain a valid node id",
+            )
+            .hint("an id is 32 hexadecimal digits in lower case; /v1/cluster/layout lists them")
+            .param("id")
         })
     }
 }
@@ -37,7 +40,7 @@ impl<S: Send + Sync> FromRequestParts<S> for JobNamed {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let text = id(parts, state).await?;
         JobId::parse(&text).map(Self).ok_or_else(|| {
-            Problem::bad_request("job_id_invalid", "the path names no job's id")
+            Problem::bad_request("job_id_invalid", "the path does not contain a valid job id")
                 .hint("an id is 32 hexadecimal digits in lower case; /v1/cluster/jobs lists them")
                 .param("id")
         })
@@ -48,19 +51,19 @@ async fn id<S: Send + Sync>(parts: &mut Parts, state: &S) -> Result<String, Prob
     let path = Path::<String>::from_request_parts(parts, state).await;
     path.map(|Path(text)| text).map_err(|rejection| {
         Problem::bad_request("path_invalid", rejection.body_text())
-            .hint("write the id in the path as it was told")
+            .hint("put the id in the path exactly as the API returned it")
             .param("id")
     })
 }
 
-/// How a member is drained.
+/// The options of a drain.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DrainBody {
     /// Whether it leaves the cluster once it is drained.
     #[serde(default)]
     pub(super) leave: bool,
-    /// The most bytes a second that each node may move for it; the nodes' own setting when absent.
+    /// The job's transfer limit per node, in bytes per second; each node's own setting if omitted.
     #[serde(default)]
     #[schema(value_type = Option<u64>, minimum = 1)]
     throttle_bytes_per_second: Option<NonZeroU64>,
@@ -72,11 +75,11 @@ impl DrainBody {
     }
 }
 
-/// How slots are spread.
+/// The options of a rebalance.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RebalanceBody {
-    /// The most bytes a second that each node may move for it; the nodes' own setting when absent.
+    /// The job's transfer limit per node, in bytes per second; each node's own setting if omitted.
     #[serde(default)]
     #[schema(value_type = Option<u64>, minimum = 1)]
     throttle_bytes_per_second: Option<NonZeroU64>,
@@ -88,11 +91,11 @@ impl RebalanceBody {
     }
 }
 
-/// How fast a job may move.
+/// A job's new transfer limit.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ThrottleBody {
-    /// The most bytes a second that each node may move for it; null for the nodes' own setting.
+    /// The limit per node, in bytes per second; null for each node's own setting.
     #[serde(deserialize_with = "present")]
     #[schema(value_type = Option<u64>, minimum = 1, required = true)]
     throttle_bytes_per_second: Option<NonZeroU64>,
@@ -109,11 +112,11 @@ fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<NonZeroU
     Option::deserialize(deserializer)
 }
 
-/// Whom this node asks for admission.
+/// The members to join through.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct JoinBody {
-    /// What members advertise, such as `node-1:7802`; the first that answers is joined.
+    /// Advertised addresses of members, such as `node-1:7802`; the first that responds is used.
     #[schema(min_items = 1, max_items = 64)]
     seeds: Vec<String>,
 }
@@ -129,7 +132,7 @@ impl JoinBody {
         }
         let told = format!("seeds must list 1 to {SEEDS_MAX} members");
         Err(Problem::bad_request("seeds_count", told)
-            .hint("give what a member advertises, such as `node-1:7802`")
+            .hint("give a member's advertised address, such as `node-1:7802`")
             .param("seeds"))
     }
 }

@@ -31,20 +31,20 @@ impl ArenaServices {
     }
 }
 
-/// What decides which blocks give way on this node.
+/// The eviction policy of this node.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct PolicyAnswer {
     /// The node's name.
     node: String,
-    /// The strategy that the settings ask for.
+    /// The configured strategy.
     #[schema(example = "adaptive")]
     strategy: &'static str,
-    /// The policy that runs.
+    /// The active policy.
     #[schema(example = "adaptive")]
     policy: &'static str,
     /// What it does, in a sentence.
     summary: &'static str,
-    /// Who described it first.
+    /// The policy's original source.
     source: &'static str,
     /// Each shard.
     shards: Vec<ShardPolicyAnswer>,
@@ -53,42 +53,42 @@ pub(super) struct PolicyAnswer {
 /// The policy of one shard.
 #[derive(Debug, Serialize, ToSchema)]
 struct ShardPolicyAnswer {
-    /// Which shard.
+    /// The shard's index.
     shard: usize,
-    /// The policy that runs on it.
+    /// The shard's active policy.
     policy: &'static str,
-    /// Blocks that can be found.
+    /// Readable blocks.
     blocks: u64,
     /// Used bytes.
     used_bytes: u64,
     /// The shard's part of the budget.
     limit_bytes: u64,
-    /// Blocks evicted for room since the shard began.
+    /// Blocks evicted to free memory since the shard started.
     blocks_evicted: u64,
-    /// Blocks that were made smaller instead.
+    /// Blocks that were re-encoded to a smaller size instead.
     blocks_shrunk: u64,
     /// Bytes that this freed.
     shrunk_bytes: u64,
-    /// The policy's own numbers, as it names them.
+    /// The policy's own statistics, under its own names.
     #[schema(value_type = Object)]
     figures: Numbers,
-    /// The groups that it counts blocks to.
+    /// The classes into which the policy groups blocks.
     classes: Vec<PolicyClassAnswer>,
-    /// Blocks that would go next if nothing changed, the first to go first.
+    /// The blocks that would be evicted next if nothing changed, in eviction order.
     next: Vec<StandingAnswer>,
 }
 
-/// A group that a policy counts blocks to.
+/// A class into which a policy groups blocks.
 #[derive(Debug, Serialize, ToSchema)]
 struct PolicyClassAnswer {
-    /// As explanations name it.
+    /// The class's name, as used in explanations.
     name: String,
-    /// What is known of it.
+    /// The class's statistics.
     #[schema(value_type = Object)]
     figures: Numbers,
 }
 
-/// How a block or an entry stands among those that may give way.
+/// The eviction status of a block or an entry.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct StandingAnswer {
     /// `block` or `entry`.
@@ -96,41 +96,41 @@ pub(super) struct StandingAnswer {
     kind: &'static str,
     /// A block's key, an entry's name.
     key: String,
-    /// The services whose it is; more than one of a share group.
+    /// The services that own it; several in a share group.
     services: Vec<String>,
-    /// The group that the policy counts it to; `kept` or `cached` for an entry.
+    /// Its class in the policy; `kept` or `cached` for an entry.
     class: String,
-    /// What it is ordered by within the policy: the lowest goes first. Null for an entry.
+    /// Its score in the policy; the lowest is evicted first. Null for an entry.
     score: Option<f64>,
-    /// The numbers behind the score, as the policy names them: uses, time since the last one, worth.
+    /// The score's inputs under the policy's own names, such as uses, idle time and value.
     #[schema(value_type = Object)]
     because: Numbers,
-    /// Whether it can go now.
+    /// Whether it can be evicted now.
     can_go: bool,
-    /// Why it stays or may go.
+    /// Why it can or cannot be evicted.
     reason: String,
-    /// Its bytes; of a block those of its pages.
+    /// Its size in bytes; for a block, the size of its pages.
     bytes: u64,
-    /// Milliseconds it has left; null for no limit.
+    /// Its remaining TTL in milliseconds; null if it has none.
     ttl_ms: Option<u64>,
-    /// What is known of blocks only.
+    /// Fields that only blocks have.
     #[serde(flatten)]
     #[schema(value_type = BlockStandingAnswer)]
     block: Option<BlockStandingAnswer>,
 }
 
-/// What is known of a block only: an entry's answer has none of these fields, so the schema asks for none.
+/// Fields that only blocks have. They are absent for an entry, so the schema requires none of them.
 #[derive(Debug, Serialize, ToSchema)]
 struct BlockStandingAnswer {
     /// The shard that holds it.
     #[schema(required = false)]
     shard: usize,
-    /// The block before it, when that is in the same shard.
+    /// Its parent block, if that is in the same shard.
     parent: Option<String>,
-    /// Blocks before it in its chain, as far as was told.
+    /// The number of blocks before it in its chain, as reported by the writer.
     #[schema(required = false)]
     depth: u16,
-    /// Blocks of the same shard that follow it.
+    /// Its child blocks in the same shard.
     #[schema(required = false)]
     children: u32,
     /// Readers that hold it.
@@ -142,10 +142,10 @@ struct BlockStandingAnswer {
     /// Tokens it covers.
     #[schema(required = false)]
     tokens: u32,
-    /// How it is stored.
+    /// The codec that it is stored with.
     #[schema(example = "raw", required = false)]
     codec: &'static str,
-    /// Whether it may be stored in fewer bytes when room is short.
+    /// Whether it may be re-encoded to a smaller size under memory pressure.
     #[schema(required = false)]
     shrinks: bool,
 }
@@ -236,12 +236,11 @@ impl StandingAnswer {
         let (class, reason) = match entry.class {
             EntryClass::Kept => (
                 "kept",
-                "it is kept, so it never goes to make room: it ends with its time, or when it is deleted",
+                "it is kept, so it is never evicted: it is removed only when it expires or is deleted",
             ),
             EntryClass::Cached => (
                 "cached",
-                "it is cached: it goes when the quota of entries is full, or when bytes lack and no block can go; of those, the one used \
-                 least recently",
+                "it is cached: it is evicted, least recently used first, when the entry quota is full, or when memory is short and no block can be evicted",
             ),
         };
         Self {

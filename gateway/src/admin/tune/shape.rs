@@ -25,27 +25,28 @@ impl<S: Send + Sync> FromRequestParts<S> for ServiceNamed {
     }
 }
 
-/// How a service's blocks are to be stored. It replaces what was ordered before; an option that is absent is left to the strategy and the settings.
+/// A service's new storage strategy. It replaces any earlier override; omitted options come from the strategy and the settings.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StrategyBody {
-    /// `lru`, `lfu`, `adaptive`, `compressed`, `quantized`, or `paged` where the node has small pages; null for what the settings say.
+    /// `lru`, `lfu`, `adaptive`, `compressed`, `quantized`, or `paged` if the node has small pages; null for the configured
+    /// strategy.
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(example = "quantized")]
     pub(super) strategy: Option<String>,
-    /// Whether blocks are made smaller without loss, under any strategy. Also `use_compression`.
+    /// Whether blocks are compressed losslessly, under any strategy. Alias: `use_compression`.
     #[serde(alias = "use_compression")]
     compress: Option<bool>,
-    /// Whether blocks may lose what the service accepts, under any strategy. Also `use_quantization`.
+    /// Whether blocks may be quantized within the service's error limit, under any strategy. Alias: `use_quantization`.
     #[serde(alias = "use_quantization")]
     quantize: Option<bool>,
-    /// Bits of a number, 8 or 4, below which no block goes.
+    /// The minimum bits per value: 8 or 4.
     quantization_bits: Option<u32>,
-    /// Stored bytes over original bytes that are wanted, from 0.01 to 1.
+    /// The target ratio of stored bytes to original bytes, from 0.01 to 1.
     compression_ratio: Option<f64>,
-    /// The relative error of the attention output that is accepted, from 0 to 1.
+    /// The accepted relative error of the attention output, from 0 to 1.
     error_max: Option<f64>,
-    /// Blocks read ahead of a chain that is read piece by piece, up to 4 096. Also `prefetch_size`.
+    /// Blocks to read ahead when a chain is read sequentially, up to 4 096. Alias: `prefetch_size`.
     #[serde(alias = "prefetch_size")]
     prefetch_blocks: Option<u32>,
 }
@@ -66,13 +67,15 @@ impl StrategyBody {
         ];
         let invalid = |told: String| {
             Problem::bad_request("strategy_option_invalid", told).hint(
-                "options stand beside a strategy, and take what they take under `services.<name>`",
+                "send options together with a strategy, with the values that are valid under `services.<name>`",
             )
         };
         let options = StrategyOptions::parse(said.into_iter().flatten())
             .map_err(|wrong| invalid(format!("{}: {}", wrong.key, wrong.reason)))?;
         if self.strategy.is_none() && !options.is_empty() {
-            return Err(invalid("a strategy of null takes no options".to_owned()));
+            return Err(invalid(
+                "options cannot be given when the strategy is null".to_owned(),
+            ));
         }
         Ok(options)
     }
@@ -83,21 +86,21 @@ impl StrategyBody {
 pub(super) struct StrategyAnswer {
     /// The service.
     service: String,
-    /// Its strategy: what was ordered, or else what the settings of this node say of it or of all.
+    /// Its strategy: the override, or else this node's setting for the service, or else the node's default.
     #[schema(example = "quantized")]
     strategy: String,
-    /// Whether it was ordered while the cluster runs; else it is the settings' word.
+    /// Whether the strategy was set through the API rather than in the settings.
     is_ordered: bool,
-    /// What new blocks become: `raw`; `exact` or `lossy` at once; or `late`, which is raw while there is room for them.
+    /// How new blocks are stored: `raw`; encoded at once, `exact` or `lossy`; or `late`, which is raw until memory is short.
     #[schema(example = "lossy")]
     stored: &'static str,
-    /// The rung furthest down that blocks may reach; null where they stay raw.
+    /// The coarsest codec that blocks may be stored with; null if they stay raw.
     #[schema(example = "int8")]
     coarsest: Option<&'static str>,
-    /// The relative error of the attention output that is accepted.
+    /// The accepted relative error of the attention output.
     #[schema(example = 0.02)]
     error_max: f64,
-    /// Blocks read ahead of a chain that is read piece by piece, at most; 0 also where this node reads none ahead.
+    /// The most blocks to read ahead when a chain is read sequentially; 0 if this node has read-ahead disabled.
     #[schema(example = 16)]
     prefetch_blocks: u32,
 }
@@ -133,7 +136,7 @@ impl StrategyAnswer {
     }
 }
 
-/// The limits of a node that are to be changed.
+/// The node limits to change.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct BudgetBody {
@@ -141,7 +144,7 @@ pub(super) struct BudgetBody {
     #[serde(default)]
     #[schema(example = 1_073_741_824)]
     bytes: Option<u64>,
-    /// Tokens of blocks; null for bytes alone.
+    /// Tokens of cached blocks; null to limit only bytes.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u64>)]
     tokens: Option<Option<u64>>,
@@ -176,20 +179,20 @@ impl BudgetBody {
 pub(super) struct BudgetAnswer {
     /// Bytes of blocks and entries together.
     bytes: u64,
-    /// Tokens of blocks; null when bytes alone bind.
+    /// Tokens of cached blocks; null if only bytes are limited.
     tokens: Option<u64>,
     /// The part of the bytes that entries may take.
     entry_bytes: u64,
-    /// Whether every shard is within its part. If not, readers hold more, and the rest follows as they leave.
+    /// Whether every shard is within its share. If not, the excess is leased, and is evicted when its readers release it.
     is_settled: bool,
     /// Each shard.
     shards: Vec<ShardBudgetAnswer>,
 }
 
-/// How a shard stands to its part of the limits.
+/// A shard's share of the limits, and its usage.
 #[derive(Debug, Serialize, ToSchema)]
 struct ShardBudgetAnswer {
-    /// Which shard.
+    /// The shard's index.
     shard: usize,
     /// Used bytes.
     used_bytes: u64,
@@ -221,7 +224,7 @@ impl BudgetAnswer {
     }
 }
 
-/// The order of eviction that is to run.
+/// The eviction policy to switch to.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PolicyBody {
@@ -230,13 +233,13 @@ pub(super) struct PolicyBody {
     pub(super) policy: String,
 }
 
-/// The order of eviction that runs now.
+/// The active eviction policy.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct PolicyChanged {
     /// The policy's name.
     #[schema(example = "adaptive")]
     pub(super) policy: &'static str,
-    /// Blocks that it was told of.
+    /// Blocks that were handed to the new policy.
     pub(super) blocks: u64,
 }
 

@@ -121,7 +121,7 @@ impl Action for RunAgent {
 
 fn unknown() -> Problem {
     Problem::not_found("agent_unknown", "there is no such agent")
-        .hint("the list of agents shows those there are")
+        .hint("list the agents to find a valid id")
 }
 
 /// An agent, in the caller's language.

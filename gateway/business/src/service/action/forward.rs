@@ -160,15 +160,15 @@ pub(super) async fn forward(
 /// Whether a caller's header of this name may be passed on, or why not.
 fn passes(name: &str) -> Result<(), &'static str> {
     let Ok(name) = name.parse::<HeaderName>() else {
-        return Err("is not the name of a header");
+        return Err("is not a valid header name");
     };
     if is_for_us(&name) {
         return Err(
-            "stays here: it is for this node, as a token is; a target has its own `token_file`",
+            "cannot be forwarded: like a token, it is meant for this node; use the target's `token_file` for credentials",
         );
     }
     if is_hop(&name) || [header::HOST, header::CONTENT_LENGTH].contains(&name) {
-        return Err("cannot be passed on: each call has its own");
+        return Err("cannot be forwarded: it is set separately for each call");
     }
     Ok(())
 }
@@ -218,9 +218,9 @@ fn place(
         // These mean "here" and "up", however they are written; and many servers take a slash for one before they look for a route, also
         // where it was written otherwise.
         if matches!(value.as_str(), "" | "." | "..") || value.contains(['/', '\\']) {
-            let detail = format!("`{name}` must be one name, without a slash");
+            let detail = format!("`{name}` must be a single path segment, without a slash");
             return Err(Problem::bad_request("field_invalid", detail)
-                .hint("send a name, not a way")
+                .hint("send a name, not a path")
                 .param(name));
         }
         filled.push(encoded(&value));

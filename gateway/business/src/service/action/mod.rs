@@ -183,7 +183,7 @@ impl Call {
         serde_path_to_error::deserialize(&self.with).map_err(|error| {
             tracing::error!(
                 file = self.service.file, line = self.route.route.line, %error,
-                "a profile fills `with` wrongly"
+                "a profile's `with` produced invalid parameters"
             );
             Problem::internal("profile_broken")
         })

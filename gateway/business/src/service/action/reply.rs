@@ -31,7 +31,7 @@ impl Action for NotBuilt {
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let detail = "this route is documented and not built yet";
+            let detail = "this route is documented but not implemented yet";
             let instead = call.with.get("instead").and_then(Value::as_str);
             let instead = instead.unwrap_or_default().to_owned();
             Err(Problem::new(StatusCode::NOT_IMPLEMENTED, "not_built", detail).hint(instead))

@@ -49,7 +49,7 @@ impl Action for ServiceStats {
             let stats = services.stats(service).await.ok_or_else(|| {
                 Problem::unavailable(
                     "service_silent",
-                    "the service's actor did not answer in time",
+                    "the service's actor did not respond in time",
                 )
             })?;
             let figures = Figures::gather(&call.state.stats).await;

@@ -351,9 +351,9 @@ fn find<'a>(call: &'a Call, name: &str, param: &'static str) -> Result<&'a Arc<S
             Problem::new(
                 StatusCode::NOT_FOUND,
                 "system_unknown",
-                "there is no system of that name",
+                "there is no system with that name",
             )
-            .hint(format!("there are: {}", known.join(", ")))
+            .hint(format!("use one of: {}", known.join(", ")))
             .param(param)
         })
 }
@@ -364,11 +364,14 @@ async fn look(call: &Call, service: &Service, standing: Standing) -> (String, Va
     let figures = call.state.processor.services().stats(service.name).await;
     let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
     let (status, error) = match (figures, standing) {
-        (None, _) => ("offline", Some("the service's actor does not answer")),
+        (None, _) => ("offline", Some("the service's actor does not respond")),
         (Some(_), Standing::Ready) => ("healthy", None),
-        (Some(_), Standing::Degraded) => ("warning", Some("the node keeps nothing at the moment")),
-        (Some(_), Standing::Draining) => ("warning", Some("the node is about to stop")),
-        (Some(_), Standing::NotReady) => ("unhealthy", Some("the node cannot serve")),
+        (Some(_), Standing::Degraded) => (
+            "warning",
+            Some("the node cannot store entries at the moment"),
+        ),
+        (Some(_), Standing::Draining) => ("warning", Some("the node is shutting down")),
+        (Some(_), Standing::NotReady) => ("unhealthy", Some("the node is not ready")),
     };
     let profile = &service.profile;
     let settings = &call.state.settings;
@@ -422,7 +425,7 @@ pub(super) fn operation<'a>(
         let known: Vec<&str> = named.iter().map(|(name, _)| name.as_str()).collect();
         let near = ultrakv_config::closest(operation, known.iter().copied());
         let hint = near.map_or_else(
-            || format!("it has: {}", known.join(", ")),
+            || format!("use one of: {}", known.join(", ")),
             |near| format!("did you mean `{near}`?"),
         );
         let detail = format!("{} has no such operation", service.name);

@@ -99,7 +99,7 @@ pub(super) fn attachment(name: &str, media_type: &str, bytes: Bytes) -> Result<R
 /// 501 for pictures and slides, which no writer here makes; 400 for what is no format.
 pub(super) fn format(name: &str) -> Result<Format, Problem> {
     if ["png", "jpg", "jpeg", "pptx"].contains(&name.to_ascii_lowercase().as_str()) {
-        let detail = format!("documents are not written as {name}");
+        let detail = format!("documents cannot be exported as {name}");
         return Err(
             Problem::new(StatusCode::NOT_IMPLEMENTED, "format_not_written", detail)
                 .hint("choose pdf, docx, html, markdown, rtf, txt, json or xml")

@@ -27,8 +27,7 @@ use crate::process::{Door, KeepHints, Priority, ProcessEvent, ProcessRequest, Pr
 /// What this route calls the prompt.
 const PROMPT: &str = "messages";
 
-/// A request for a chat completion. Parameters that are not listed are accepted only at the value that
-/// changes nothing, and refused otherwise.
+/// A chat completion request. Parameters that are not listed are accepted only at their neutral value, and rejected otherwise.
 #[derive(Debug, ToSchema)]
 #[expect(
     dead_code,
@@ -41,25 +40,25 @@ pub(crate) struct ChatCompletionRequest {
     /// parts), `name`.
     #[schema(value_type = Vec<Object>, example = json!([{"role": "user", "content": "Hello!"}]))]
     messages: Vec<Value>,
-    /// Tokens to generate at most; until the context is full where none is given.
+    /// The maximum number of tokens to generate; by default, until the context is full.
     max_completion_tokens: Option<u32>,
     /// The older name of `max_completion_tokens`.
     max_tokens: Option<u32>,
-    /// 0 is greedy.
+    /// Sampling temperature; 0 is greedy.
     #[schema(minimum = 0.0, maximum = 2.0, default = 1.0)]
     temperature: Option<f64>,
     /// Nucleus mass, above 0 and at most 1.
     #[schema(default = 1.0)]
     top_p: Option<f64>,
-    /// Makes a sampled answer reproducible, and so cacheable.
+    /// Makes a sampled response reproducible, and therefore cacheable.
     seed: Option<i64>,
-    /// A text, or up to four, that end the answer.
+    /// A stop sequence, or a list of up to four.
     #[schema(value_type = Option<Vec<String>>)]
     stop: Option<Value>,
     /// Whether to stream.
     #[schema(default = false)]
     stream: Option<bool>,
-    /// `include_usage`: whether the stream ends with a chunk of usage figures.
+    /// `include_usage`: whether the stream ends with a usage chunk.
     #[schema(value_type = Option<Object>)]
     stream_options: Option<Value>,
     /// Separates this caller's cache from that of other callers of the same service.
@@ -69,20 +68,20 @@ pub(crate) struct ChatCompletionRequest {
 /// A chat completion.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct ChatCompletion {
-    /// The answer's id.
+    /// The completion's id.
     id: String,
     /// Always `chat.completion`.
     #[schema(example = "chat.completion")]
     object: &'static str,
-    /// When it was made, in Unix seconds.
+    /// Creation time, in Unix seconds.
     created: u64,
-    /// The model that answered.
+    /// The model that generated it.
     model: String,
     /// One choice.
     choices: Vec<ChatChoice>,
-    /// What it cost.
+    /// Token usage.
     usage: Usage,
-    /// Weights and numerics; equal fingerprints answer equally.
+    /// Identifies the weights and numerics; equal fingerprints give equal responses.
     system_fingerprint: String,
 }
 
@@ -107,16 +106,16 @@ pub(crate) struct AssistantMessage {
     /// Always `assistant`.
     #[schema(example = "assistant")]
     role: &'static str,
-    /// What it says.
+    /// The message's text.
     content: String,
     /// Always null.
     refusal: Option<String>,
 }
 
-/// Continues a conversation.
+/// Creates a chat completion.
 ///
-/// Answers are cached at temperature 0 or with a `seed`; `Cache-Control: no-cache` and `no-store` are
-/// honoured. With `stream` the answer comes as chunks, ended by `[DONE]`.
+/// Responses are cached at temperature 0 or with a `seed`; `Cache-Control: no-cache` and `no-store` are honoured. With `stream`,
+/// the response is sent as chunks, followed by `[DONE]`.
 #[utoipa::path(
     post,
     path = "/v1/chat/completions",

@@ -27,8 +27,7 @@ use crate::process::{Door, KeepHints, Priority, ProcessEvent, ProcessRequest, Pr
 /// What this route calls the prompt.
 const PROMPT: &str = "prompt";
 
-/// A request for a completion. Parameters that are not listed are accepted only at the value that
-/// changes nothing, and refused otherwise.
+/// A completion request. Parameters that are not listed are accepted only at their neutral value, and rejected otherwise.
 #[derive(Debug, ToSchema)]
 #[expect(
     dead_code,
@@ -40,24 +39,24 @@ pub(crate) struct CompletionRequest {
     /// The text to continue, or its token ids, or a list of exactly one of either.
     #[schema(value_type = String, example = "Once upon a time")]
     prompt: Value,
-    /// Tokens to generate at most.
+    /// The maximum number of tokens to generate.
     #[schema(default = 16)]
     max_tokens: Option<u32>,
-    /// 0 is greedy.
+    /// Sampling temperature; 0 is greedy.
     #[schema(minimum = 0.0, maximum = 2.0, default = 1.0)]
     temperature: Option<f64>,
     /// Nucleus mass, above 0 and at most 1.
     #[schema(default = 1.0)]
     top_p: Option<f64>,
-    /// Makes a sampled answer reproducible, and so cacheable.
+    /// Makes a sampled response reproducible, and therefore cacheable.
     seed: Option<i64>,
-    /// A text, or up to four, that end the answer.
+    /// A stop sequence, or a list of up to four.
     #[schema(value_type = Option<Vec<String>>)]
     stop: Option<Value>,
     /// Whether to stream.
     #[schema(default = false)]
     stream: Option<bool>,
-    /// `include_usage`: whether the stream ends with a chunk of usage figures.
+    /// `include_usage`: whether the stream ends with a usage chunk.
     #[schema(value_type = Option<Object>)]
     stream_options: Option<Value>,
     /// Separates this caller's cache from that of other callers of the same service.
@@ -67,20 +66,20 @@ pub(crate) struct CompletionRequest {
 /// A completion.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Completion {
-    /// The answer's id.
+    /// The completion's id.
     id: String,
     /// Always `text_completion`.
     #[schema(example = "text_completion")]
     object: &'static str,
-    /// When it was made, in Unix seconds.
+    /// Creation time, in Unix seconds.
     created: u64,
-    /// The model that answered.
+    /// The model that generated it.
     model: String,
     /// One choice.
     choices: Vec<CompletionChoice>,
-    /// What it cost.
+    /// Token usage.
     usage: Usage,
-    /// Weights and numerics; equal fingerprints answer equally.
+    /// Identifies the weights and numerics; equal fingerprints give equal responses.
     system_fingerprint: String,
 }
 
@@ -89,7 +88,7 @@ pub(crate) struct Completion {
 pub(crate) struct CompletionChoice {
     /// Always 0.
     index: u32,
-    /// The continuation, without the prompt.
+    /// The generated text, without the prompt.
     text: String,
     /// Always null: log probabilities are not offered.
     #[schema(value_type = Option<Object>)]
@@ -99,17 +98,17 @@ pub(crate) struct CompletionChoice {
     finish_reason: &'static str,
 }
 
-/// Continues a text.
+/// Creates a text completion.
 ///
-/// Answers are cached at temperature 0 or with a `seed`; `Cache-Control: no-cache` and `no-store` are
-/// honoured. With `stream` the answer comes as chunks, ended by `[DONE]`.
+/// Responses are cached at temperature 0 or with a `seed`; `Cache-Control: no-cache` and `no-store` are honoured. With `stream`,
+/// the response is sent as chunks, followed by `[DONE]`.
 #[utoipa::path(
     post,
     path = "/v1/completions",
     tag = "openai",
     request_body = CompletionRequest,
     responses(
-        (status = 200, description = "The continuation, or a stream of chunks.", content(
+        (status = 200, description = "The completion, or a stream of chunks.", content(
             (Completion = "application/json"),
             (ServerSentEvent = "text/event-stream"),
         )),

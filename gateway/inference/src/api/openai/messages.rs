@@ -58,7 +58,7 @@ fn message(index: usize, item: Value) -> Result<ChatMessage, Problem> {
                 && !value.as_array().is_some_and(Vec::is_empty)
             {
                 let place = fields.place(name);
-                return Err(unsupported(place, "only text can be given to this model"));
+                return Err(unsupported(place, "this model accepts only text"));
             }
         }
     }
@@ -79,7 +79,7 @@ fn role(fields: &mut Fields) -> Result<ChatRole, Problem> {
         Some("assistant") => Ok(ChatRole::Assistant),
         Some("tool" | "function") => Err(unsupported(
             fields.place("role"),
-            "this model takes no tool results",
+            "this model does not accept tool results",
         )),
         _ => Err(fields.wrong("role", "system, developer, user or assistant", &value)),
     }
@@ -102,7 +102,7 @@ fn content(fields: &mut Fields) -> Result<String, Problem> {
             Value::String(_) => {
                 return Err(unsupported(
                     part.place("type"),
-                    "only parts of type text are taken",
+                    "only parts of type text are accepted",
                 ));
             }
             other => return Err(part.wrong("type", "\"text\"", &other)),

@@ -13,7 +13,7 @@ use crate::process::Processor;
 /// A model.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct Model {
-    /// The name to ask for.
+    /// The name to use in requests.
     id: String,
     /// Always `model`.
     #[schema(example = "model")]
@@ -23,7 +23,7 @@ pub(crate) struct Model {
     /// Always `ultrakv`.
     #[schema(example = "ultrakv")]
     owned_by: &'static str,
-    /// Most tokens of prompt and answer together, where that is known (vLLM's extension).
+    /// The context length in tokens, prompt and output together, if known (a vLLM extension).
     #[serde(skip_serializing_if = "Option::is_none")]
     max_model_len: Option<usize>,
 }
@@ -63,7 +63,7 @@ pub(super) async fn list(State(processor): State<Processor>, _caller: Caller) ->
     })
 }
 
-/// Tells about one model.
+/// Describes one model.
 #[utoipa::path(
     get,
     path = "/v1/models/{model}",
@@ -71,7 +71,7 @@ pub(super) async fn list(State(processor): State<Processor>, _caller: Caller) ->
     params(("model" = String, Path, description = "The model's name.")),
     responses(
         (status = 200, description = "The model.", body = Model),
-        (status = 404, description = "It is not served here."),
+        (status = 404, description = "The model is not served here."),
     ),
 )]
 pub(super) async fn retrieve(

@@ -273,7 +273,7 @@ fn unsupported_value(name: &str, only: &str) -> Problem {
         "unsupported_parameter",
         format!("`{name}` is not supported at this value; accepted: {only}"),
     )
-    .hint("leave it out; parameters are honoured or refused, never ignored")
+    .hint("omit the parameter; unsupported values are rejected rather than ignored")
     .param(name)
 }
 

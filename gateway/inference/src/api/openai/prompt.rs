@@ -16,9 +16,9 @@ pub(super) fn read(fields: &mut Fields) -> Result<Prompt, Problem> {
         Ok(prompt) => Ok(prompt),
         Err(PromptError::Several) => Err(Problem::bad_request(
             "unsupported_parameter",
-            "`prompt` holds several prompts; one request is one prompt here",
+            "`prompt` holds several prompts; only one per request is supported",
         )
-        .hint("send one request a prompt; equal prefixes are computed once all the same")
+        .hint("send one request per prompt; shared prefixes are still computed only once")
         .param("prompt")),
         Err(PromptError::Shape) => Err(fields.wrong(
             "prompt",

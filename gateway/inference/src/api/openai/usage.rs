@@ -5,20 +5,20 @@ use utoipa::ToSchema;
 
 use crate::process::ProcessOutcome;
 
-/// Tokens of a request and its answer.
+/// The token usage of a request.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct Usage {
     /// Tokens of the prompt.
     prompt_tokens: u32,
     /// Tokens generated.
     completion_tokens: u32,
-    /// Both.
+    /// Prompt and generated tokens together.
     total_tokens: u32,
-    /// More about the prompt's.
+    /// Details of the prompt tokens.
     prompt_tokens_details: PromptTokensDetails,
 }
 
-/// How the prompt's tokens were come by.
+/// Details of the prompt tokens.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct PromptTokensDetails {
     /// Prompt tokens that did not have to be computed.

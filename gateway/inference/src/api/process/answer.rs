@@ -7,67 +7,67 @@ use utoipa::ToSchema;
 use crate::backend::ModelCard;
 use crate::process::{CacheUse, ProcessOutcome, ms, seconds};
 
-/// An answer of `process`.
+/// The response of `process`.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct ProcessAnswer {
     /// The generated text.
     result: String,
-    /// The generated text again, and whether it was found whole.
+    /// The generated text again, and whether it came from the response cache.
     response: ProcessResponse,
-    /// Always true; failures are problems with a status of their own.
+    /// Always true; failures are returned as problems with an error status.
     #[schema(example = true)]
     success: bool,
-    /// Whether the cache contributed: the whole answer, or a prefix.
+    /// Whether the whole response or a prompt prefix was cached.
     cache_hit: bool,
-    /// From the request's arrival to its whole answer, in milliseconds.
+    /// Time from the request's arrival to the complete response, in milliseconds.
     latency_ms: f64,
-    /// The same under its documented name, in milliseconds.
+    /// The same as `latency_ms`, for compatibility.
     latency: f64,
     /// The same in seconds.
     processing_time: f64,
-    /// The request's own, or null.
+    /// The request's `session_id`, or null.
     session_id: Option<String>,
-    /// Whether a GPU computed for this request.
+    /// Whether a GPU was used for this request.
     gpu_used: bool,
-    /// Always null; failures are problems.
+    /// Always null; failures are returned as problems.
     error: Option<String>,
-    /// How the answer came about.
+    /// Details of the generation and of cache use.
     metadata: ProcessMetadata,
 }
 
-/// The text, as one of the documented shapes wants it.
+/// The generated text in a nested form, for compatibility.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct ProcessResponse {
     /// The generated text.
     text: String,
-    /// Whether the whole answer was found in the cache.
+    /// Whether the whole response came from the cache.
     cached: bool,
 }
 
-/// How an answer came about.
+/// Details of the generation and of cache use.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct ProcessMetadata {
     /// The request's id, as in the header `x-request-id`.
     request_id: String,
-    /// The model that answered.
+    /// The model that generated the text.
     model: String,
     /// Tokens of the prompt.
     prompt_tokens: u32,
-    /// Tokens generated, now or when the answer was stored.
+    /// Tokens generated, now or when the response was cached.
     completion_tokens: u32,
     /// Prompt tokens that did not have to be computed for this request.
     reused_tokens: u32,
-    /// Prompt tokens that had to be; with `reused_tokens` this is `prompt_tokens`.
+    /// Prompt tokens that were computed: `prompt_tokens` minus `reused_tokens`.
     computed_tokens: u32,
-    /// `stop`: the model or a stop text ended it. `length`: `max_length` or the context did.
+    /// `stop` if the model or a stop sequence ended the text; `length` if `max_length` or the context did.
     #[schema(example = "length")]
     finish_reason: &'static str,
-    /// From the request's arrival to the first generated token, in milliseconds.
+    /// Time from the request's arrival to the first generated token, in milliseconds.
     time_to_first_token_ms: f64,
     /// What the cache contributed: `response`, `prefix` or `none`.
     #[schema(example = "prefix")]
     cache: &'static str,
-    /// Whether an equal request that was already running computed the answer.
+    /// Whether the response was shared with an identical request that was already running.
     coalesced: bool,
 }
 

@@ -27,7 +27,7 @@ const REQUESTS_MAX: usize = 100;
 const BATCH_SIZE: &str = "kv_cache_batch_size";
 const BATCH_SECONDS: &str = "kv_cache_batch_duration_seconds";
 
-/// Requests that are answered together.
+/// A batch of requests.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = BatchRequest)]
 #[expect(
@@ -40,43 +40,43 @@ pub(crate) struct BatchBody {
     requests: Vec<ProcessBody>,
 }
 
-/// The answers, in the order of the requests.
+/// The results, in request order.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct BatchAnswer {
     /// One for each request.
     results: Vec<BatchResult>,
-    /// Requests that were answered.
+    /// Requests that succeeded.
     succeeded: usize,
-    /// Requests that were not.
+    /// Requests that failed.
     failed: usize,
-    /// From the batch's arrival to its last answer, in milliseconds.
+    /// Time from the batch's arrival to its last response, in milliseconds.
     latency_ms: f64,
 }
 
-/// What became of one request.
+/// The result of one request.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct BatchResult {
-    /// Its place in the batch, from 0.
+    /// The request's index in the batch, from 0.
     index: usize,
-    /// Whether it was answered.
+    /// Whether the request succeeded.
     success: bool,
-    /// Its answer, when it was.
+    /// The response, on success.
     answer: Option<ProcessAnswer>,
-    /// Why not, when it was not.
+    /// The problem, on failure.
     error: Option<ProblemBody>,
 }
 
-/// Continues many texts.
+/// Generates text for a batch of prompts.
 ///
-/// Equal requests of a batch are computed once. The answers come in the order of the requests; one that fails has its problem in its
-/// place, and the others are answered all the same. A batch counts as one request against its client's rate, and each of its requests
-/// takes its turn among all others.
+/// Identical requests in a batch are computed once. Results are in request order; a request that fails has a problem as its
+/// result and does not affect the others. A batch counts as one request against the client's rate limit, but each of its requests
+/// queues for a generation slot separately.
 #[utoipa::path(
     post,
     path = "/api/v1/kv-cache/process/batch",
     tag = "process",
     request_body = BatchBody,
-    responses((status = 200, description = "What became of each request.", body = BatchAnswer)),
+    responses((status = 200, description = "The result of each request.", body = BatchAnswer)),
 )]
 pub(crate) async fn process_batch(
     State(processor): State<Processor>,
@@ -163,7 +163,7 @@ fn read(body: Value) -> Result<Vec<Value>, Problem> {
 /// A request that wants its answer whole, and alone.
 fn whole(parsed: Parsed) -> Result<ProcessRequest, Problem> {
     if parsed.stream == Some(true) || parsed.continues {
-        let told = "a request of a batch can neither stream nor continue a conversation";
+        let told = "a request in a batch cannot stream or continue a conversation";
         return Err(Problem::bad_request("field_invalid", told)
             .hint("send it alone to /api/v1/kv-cache/process"));
     }

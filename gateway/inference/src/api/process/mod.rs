@@ -50,35 +50,34 @@ pub(crate) struct TokenEvent {
     text: String,
 }
 
-/// Continues a text.
+/// Generates text from a prompt.
 ///
-/// The longest prefix of the prompt that the caller's service has in the cache is not computed again.
-/// The whole answer is cached too, whatever the temperature: `Cache-Control: no-cache` has it computed
-/// afresh, `Cache-Control: no-store` also leaves nothing of it behind, neither the answer nor its
-/// blocks. Equal requests at the same time are computed once. A client that goes away stops its
-/// generation, unless somebody else waits for the same answer.
+/// The longest prompt prefix that the caller's service has cached is not computed again. The whole response is cached too, at any
+/// temperature: `Cache-Control: no-cache` recomputes it, and `Cache-Control: no-store` also prevents storing the response and its
+/// blocks. Identical concurrent requests are computed once. A generation stops when its client disconnects, unless another client
+/// is waiting for the same response.
 ///
-/// With `continues: true` the text follows everything said before in the same `session_id`, answers included, and the client sends only
-/// what is new: of a long conversation only the last message is computed.
+/// With `continues: true`, the text is appended to the conversation with the same `session_id`, including earlier responses. The
+/// client sends only the new message, and only that message is computed.
 ///
-/// With `stream: true`, or an `Accept` that names `text/event-stream` and not JSON, the answer comes
-/// as server-sent events: `token` events (`{"text": …}`), then one `done` event with the whole answer,
-/// or an `error` event with a problem.
+/// With `stream: true`, or an `Accept` header that lists `text/event-stream` but not JSON, the response is sent as server-sent
+/// events: `token` events (`{"text": …}`), then either a `done` event with the complete response or an `error` event with a
+/// problem.
 #[utoipa::path(
     post,
     path = "/api/v1/kv-cache/process",
     tag = "process",
     request_body = ProcessBody,
     responses(
-        (status = 200, description = "The continuation.", content(
+        (status = 200, description = "The generated text.", content(
             (ProcessAnswer = "application/json"),
             (ServerSentEvent = "text/event-stream"),
         )),
-        (status = 406, description = "The caller accepts neither JSON nor events.", content_type = "application/problem+json",
+        (status = 406, description = "The client accepts neither JSON nor server-sent events.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "Another message of this conversation was answered meanwhile.",
+        (status = 409, description = "Another message of this conversation was answered in the meantime.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 507, description = "There is no room to keep the conversation.", content_type = "application/problem+json",
+        (status = 507, description = "There is no capacity left to store the conversation.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]

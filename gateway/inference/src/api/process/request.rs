@@ -62,42 +62,40 @@ pub(crate) struct RequestLimits {
     reason = "this type documents the body; `parse` reads it field by field"
 )]
 pub(crate) struct ProcessBody {
-    /// The text to continue, 1 to 100 000 characters. Longer than the model's context: an error,
-    /// never cut.
+    /// The prompt, 1 to 100 000 characters. A prompt that exceeds the model's context is rejected, never truncated.
     #[schema(
         min_length = 1,
         max_length = 100_000,
         example = "Tell me about prefix caching."
     )]
     text: String,
-    /// Tokens to generate at most.
+    /// The maximum number of tokens to generate.
     #[schema(minimum = 1, maximum = 10_000, default = 100)]
     max_length: Option<u32>,
-    /// 0 is greedy. Every answer is cached, also at temperatures above 0 and without a seed: the
-    /// documented promise. Send `Cache-Control: no-cache` or `no-store` to have it computed afresh.
+    /// Sampling temperature; 0 is greedy. Every response is cached, even above 0 and without a seed. Send
+    /// `Cache-Control: no-cache` or `no-store` to recompute it.
     #[schema(minimum = 0.0, maximum = 2.0, default = 1.0)]
     temperature: Option<f64>,
-    /// A name for the conversation: echoed, and part of the cached response's key, so that two
-    /// sessions never answer each other. Prefixes are shared by a service's sessions.
+    /// The conversation's id. It is echoed, and is part of the response cache key, so sessions never share responses. A service's
+    /// sessions do share prefixes.
     #[schema(max_length = 255)]
     session_id: Option<String>,
-    /// Whether `text` follows everything said before in this `session_id`, which it then needs. What was said is kept for
+    /// Whether `text` is appended to the conversation in `session_id`, which is then required. The history is kept for
     /// `process.session_ttl` after the last message.
     #[schema(default = false)]
     continues: Option<bool>,
-    /// Place in the queue when the node is busy: `critical`, `high`, `normal`, `low`, `background`,
-    /// or 1 (most urgent) to 5.
+    /// Queue priority when the node is busy: `critical`, `high`, `normal`, `low`, `background`, or 1 (most urgent) to 5.
     #[schema(value_type = Option<String>, example = "normal")]
     priority: Option<Value>,
     /// Nucleus mass, above 0 and at most 1.
     #[schema(default = 1.0)]
     top_p: Option<f64>,
-    /// Makes a sampled answer reproducible.
+    /// Makes a sampled response reproducible.
     seed: Option<i64>,
-    /// A text, or up to four, that end the answer; not part of it.
+    /// A stop sequence, or a list of up to four. It is not included in the response.
     #[schema(value_type = Option<Vec<String>>)]
     stop: Option<Value>,
-    /// Answer as server-sent events: `token` events, then one `done` event with the whole answer.
+    /// Whether to respond with server-sent events: `token` events, then one `done` event with the complete response.
     #[schema(default = false)]
     stream: Option<bool>,
     /// Separates this caller's cache from that of other callers of the same service.
@@ -106,11 +104,11 @@ pub(crate) struct ProcessBody {
     /// `soft`: the blocks that this request computes are among the last to be evicted.
     #[schema(example = "soft")]
     pin: Option<String>,
-    /// Milliseconds after which the blocks that this request computes are gone. None outlives the one before it.
+    /// TTL in milliseconds of the blocks that this request computes. No block outlives its parent.
     #[schema(minimum = 1)]
     ttl_ms: Option<u32>,
-    /// The conversation goes on in about so many milliseconds: a tool runs, a step of a plan follows. Its blocks are kept rather than
-    /// those that nobody expects, and fetched ahead when `session_id` names it. A hint, never a promise.
+    /// A hint that the conversation will continue in about this many milliseconds, for example after a tool call. Its blocks are
+    /// then kept in preference to others, and prefetched if `session_id` is set. This is not guaranteed.
     #[schema(minimum = 1, maximum = 600_000)]
     next_use_ms: Option<u32>,
 }
@@ -170,9 +168,9 @@ pub(crate) fn parse_fields(
     let stream = fields.flag("stream")?;
     let continues = fields.flag("continues")?.unwrap_or(false);
     if continues && (request.session_id.is_none() || cache == CacheControl::NoStore) {
-        let told = "`continues` needs a `session_id`, and a `Cache-Control` that lets the conversation be kept";
+        let told = "`continues` needs a `session_id`, and a `Cache-Control` that allows storing the conversation";
         return Err(Problem::bad_request("field_invalid", told)
-            .hint("name the conversation in session_id, and send no no-store")
+            .hint("set session_id, and do not send Cache-Control: no-store")
             .param(fields.place("continues")));
     }
     fields.end(&FIELDS)?;
@@ -202,7 +200,7 @@ fn text(fields: &mut Fields, chars_max: u32) -> Result<String, Problem> {
     }
     let detail = format!("`{place}` has {chars} characters; at most {chars_max} are allowed");
     Err(Problem::bad_request("field_invalid", detail)
-        .hint("send less text; input is never cut")
+        .hint("send less text; input is never truncated")
         .param(place))
 }
 

@@ -188,7 +188,7 @@ async fn ask(
 ) -> Result<Answer, AttemptError> {
     let next = |error: OutboundError| match error {
         OutboundError::TooLong { .. } => {
-            tracing::error!(%error, "a model's server says more than is taken from it");
+            tracing::error!(%error, "a model server's response exceeds the size limit");
             AttemptError::Final(ProcessError::Lost)
         }
         _ => AttemptError::Next,
@@ -241,7 +241,12 @@ async fn refused(target: &Target, reply: Reply) -> AttemptError {
         return AttemptError::Final(ProcessError::Refused { reason });
     }
     let (name, status) = (target.name(), status.as_u16());
-    tracing::warn!(server = name, status, reason, "a model's server refused");
+    tracing::warn!(
+        server = name,
+        status,
+        reason,
+        "a model server rejected the request"
+    );
     AttemptError::Next
 }
 
@@ -249,7 +254,7 @@ fn failed(target: &Target, wrong: &ReadError) -> AttemptError {
     tracing::warn!(
         server = target.name(),
         ?wrong,
-        "a model's server failed in its answer"
+        "a model server reported an error during its response"
     );
     AttemptError::Next
 }
@@ -259,7 +264,7 @@ fn other(target: &Target) -> AttemptError {
     let server = target.name();
     tracing::warn!(
         server,
-        "a broken answer could not be continued: another server says something else"
+        "could not resume an interrupted response: the next server's text differs"
     );
     AttemptError::Final(ProcessError::Lost)
 }

@@ -189,7 +189,7 @@ fn told(error: &Value) -> String {
         .iter()
         .find_map(|name| error.get(name));
     let words = words.unwrap_or(error);
-    let words = words.as_str().unwrap_or("it does not say why");
+    let words = words.as_str().unwrap_or("no reason given");
     words.chars().take(CHARS_MAX).collect()
 }
 
@@ -259,7 +259,7 @@ mod tests {
             (r#"{"error": {"message": "too long"}}"#, "too long"),
             (r#"{"message": "too long", "object": "error"}"#, "too long"),
             (r#"{"detail": "too long"}"#, "too long"),
-            ("<html>", "it does not say why"),
+            ("<html>", "no reason given"),
         ];
         for (body, told) in rows {
             assert_eq!(refusal(body.as_bytes()), told);
