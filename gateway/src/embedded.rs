@@ -1,7 +1,6 @@
-//! The embedded engine as a back end. Translation only: names, numbers, errors.
+//! Adapts the embedded engine to the model backend interface.
 //!
-//! Chat templates are rendered without the date: a prompt that says what day it is shares no prefix
-//! with yesterday's.
+//! Chat templates are rendered without the date, because a prompt that contains today's date shares no prefix with yesterday's.
 
 use bytes::Bytes;
 use ultrakv_actors::Entropy;

@@ -1,7 +1,7 @@
-//! Opening and closing the doors, in order.
+//! Starts and stops the listeners in order.
 //!
-//! Addresses are held before anything else, so that a taken port is found while nothing runs; the main door opens last and closes
-//! first, so that health can be asked for as long as anything is served.
+//! Addresses are bound first, so that a port conflict is found before anything runs. The main listener opens last and closes
+//! first, so that health checks work for as long as any request is served.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,8 +1,8 @@
-//! What the gateway's figures are called outside: Prometheus' text, and one line for people.
+//! The gateway's metrics output: the Prometheus text format, and a one-line summary.
 //!
-//! `ultrakv_*` are the names to use. `kv_cache_*` are the names that the original system documented or exported; each is a view of
-//! a figure that an `ultrakv_*` metric shows too, so that its dashboards and alert rules work and never disagree with ours. Where
-//! its two sets gave one name two meanings, the documented one holds.
+//! Use the `ultrakv_*` names. The `kv_cache_*` names are those that the original system documented or exported. Each is a view of
+//! a value that an `ultrakv_*` metric also shows, so existing dashboards and alert rules work and agree with the new names. Where
+//! the original's documentation and exporter gave one name different meanings, the documented meaning is used.
 
 mod exposition;
 mod names;

@@ -1,5 +1,5 @@
-//! The generating doors over real sockets: a whole tree, a tiny reference model, a client that can
-//! leave.
+//! Tests of the inference and entry routes over real sockets, with the full supervision tree, a tiny reference model and a client
+//! that can disconnect.
 
 mod entries;
 mod fixture;

@@ -1,17 +1,19 @@
-//! Tells others that tasks have ended: signed messages to configured targets and registered webhooks, sent again until they are taken or
-//! time is up.
+//! Webhooks: signed notifications of ended tasks, sent to configured targets and registered URLs, and retried until they are
+//! accepted or expire.
 //!
 //! ```text
-//!  a task ends ── its store ──▶ delivery: a task in a store of its own ──▶ courier ──▶ target
-//!                                                  ▲                          │ not taken
-//!                                                  └── saved, and put off ◀───┘
+//!  a task ends ── its store ──▶ delivery: a task in a separate store ──▶ delivery worker ──▶ target
+//!                                                  ▲                          │ not accepted
+//!                                                  └── saved and deferred ◀───┘
 //! ```
-//! Deliveries are tasks, so that they survive the death of the node that sends them, have bounds, and can be looked at. They have a store
-//! of their own, so that a receiver that is away takes no place from work, and a delivery has a place only while it is sent: whatever
-//! becomes of one service's receiver, those of the others are told in time. Messages to registered webhooks have a second store, so that no
-//! caller's receiver holds up the operator's. A delivery has the name of the task that it tells of, or one that follows from the names of the
-//! task and the webhook: an end that is told twice is one delivery, and a message that is sent twice is known by its name. It must never know
-//! what a task did.
+//!
+//! Deliveries are tasks, so they survive the loss of the sending node, are bounded, and can be inspected. They have a separate
+//! store, so that an unreachable receiver cannot use up the capacity for other tasks. A delivery uses capacity only while it is
+//! being sent, so one service's receiver cannot delay another's. Messages to registered webhooks have a second store, so that a
+//! caller's receiver cannot delay the operator's.
+//!
+//! A delivery's id is its task's id, or is derived from the ids of the task and the webhook. An end that is reported twice
+//! therefore creates one delivery, and a receiver can recognize a duplicate message by its id.
 
 pub mod admin;
 mod delivery;

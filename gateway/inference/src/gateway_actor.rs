@@ -1,14 +1,15 @@
-//! The gateway's branch of the supervision tree, and the actor that decides who generates when.
+//! The gateway's branch of the supervision tree, and the actor that schedules generations.
 //!
 //! ```text
 //! GatewaySupervisor
 //! ├─ GatewayActor                    the queue for generation slots
 //! └─ ServiceSupervisor
-//!    └─ ServiceActor × service       the service's figures
+//!    └─ ServiceActor × service       the service's statistics
 //! ```
-//! The gateway actor owns the queue and nothing that a request in progress needs: killed under load,
-//! running generations finish, waiting ones are told `stopped`, and its next life serves whoever comes
-//! then. It never computes, so it always answers at once. It knows no prompt, no model and no protocol.
+//!
+//! The gateway actor owns the queue, but nothing that a running request needs. If it is killed under load, running generations
+//! finish, queued requests fail with `stopped`, and the restarted actor serves new ones. It does no heavy work, so it always
+//! responds promptly.
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use ultrakv_actors::ChildSpec;

@@ -1,9 +1,8 @@
-//! One configured service: its places and its figures.
+//! The per-service actor and its handle: a service's statistics and its concurrency limit.
 //!
-//! Its actor is told of every request of its service when that has ended, and answers what it has counted in
-//! this life; the node-wide figures, which survive it, are kept elsewhere. Places are taken at the handle, so that
-//! a service that is full says so at once, and one that is does not take another's. It knows nothing of prompts
-//! or protocols.
+//! The actor is notified of each finished request and reports its counts since it last started; the node-wide statistics are kept
+//! elsewhere and survive its restarts. Permits are taken at the handle, so a service at its limit rejects requests immediately
+//! and cannot use another service's capacity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
-//! The node's figures at one moment, gathered once for whoever shows them: `/stats`, `/health`, `/metrics`, the summary.
+//! A snapshot of the node's statistics, gathered once for `/stats`, `/health`, `/metrics` or the summary line.
 //!
-//! One set of figures under several names: a documented name is a view of these, never a count of its own. This file adds up; it
-//! knows nothing of JSON or Prometheus.
+//! All of those are views of this snapshot and never count anything themselves, so they cannot disagree.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! The documented routes around the cache: its figures, its health, clearing it, and a self-test.
+//! The cache routes: statistics, health, clearing and a self-test.
 //!
-//! Names and shapes are those that the original system documented and never served; nested details are ours. Clearing touches
-//! the caller's service only.
+//! The names and shapes are those that the original system documented but never served; the nested details are UltraKV's.
+//! Clearing affects only the caller's service.
 
 mod answer;
 

@@ -1,6 +1,6 @@
-//! The admin door: is the node alive and ready, what does it measure, what is it made of.
+//! The health, metrics and status routes of the admin listener.
 //!
-//! Health answers are short and need no token; everything else is for operators. Nothing here changes the node, and nothing shows a
+//! Health responses are short and need no token; the other routes are for operators. All are read-only, and none exposes a
 //! secret, a prompt or a key.
 
 use axum::Json;

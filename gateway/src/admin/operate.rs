@@ -1,7 +1,7 @@
-//! The cluster for operators: where its slots are, the jobs that move them, members that join, drain, leave or are forgotten.
+//! Admin routes for cluster operations: the slot layout, the jobs that move slots, and joining, draining and removing members.
 //!
-//! Reads are this node's view; changes are the cluster's, whichever node is asked. What moves in the background is a job, which
-//! is answered as it stands and asked for again. Nothing here decides whether something may be done.
+//! Reads return this node's view. Changes apply to the whole cluster, whichever node receives them, and are validated by the
+//! cluster rather than here. A background operation returns a job, which the client polls.
 
 mod answer;
 mod body;

@@ -1,6 +1,4 @@
-//! How blocks lie in the pages of this node, for operators: what they fill, what is in pieces, what sequences share.
-//!
-//! Looks only. Nothing here decides whether that is good.
+//! The read-only admin route for this node's page usage: occupancy, fragmentation and block sharing.
 
 use axum::Json;
 use axum::extract::State;

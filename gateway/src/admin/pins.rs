@@ -1,6 +1,4 @@
-//! Hard pins, for operators: named blocks that are kept on every node that has them, whatever else must go.
-//!
-//! Nothing here knows what is kept where, nor what a service may pin.
+//! Admin routes for hard pins: named blocks that are never evicted from any node that holds them.
 
 use axum::Json as Answer;
 use axum::extract::State;

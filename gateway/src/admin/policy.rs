@@ -1,7 +1,6 @@
-//! What decides which blocks give way, for operators: the policy of each shard with its figures and the blocks that go next, and
-//! how one block or entry stands, and why.
+//! Admin routes that inspect eviction: each shard's policy, statistics and next victims, and the status of one block or entry.
 //!
-//! Looks only: nothing here counts as a use of a block. Each node answers for its own shards. Nothing here decides anything.
+//! They are read-only, and inspecting a block does not count as a use. Each node reports on its own shards.
 
 mod answer;
 

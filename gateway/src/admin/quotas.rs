@@ -1,4 +1,4 @@
-//! What each service may use of the cache, and what it uses: for operators. Nothing here decides who gives way.
+//! Admin routes that read and set each service's cache quota and report its usage.
 
 use axum::Json as Answer;
 use axum::extract::{Path, State};

@@ -1,7 +1,7 @@
-//! A bounded test of the node by itself, through the very path that requests take.
+//! A bounded self-test that sends requests through the real inference pipeline.
 //!
-//! Every run works under a salt of its own inside the caller's domain: it starts cold, disturbs nobody's answers, and what it
-//! leaves behind is cached like anything else and evicted first.
+//! Each run uses its own salt in the caller's domain, so it starts cold and does not affect other cached responses. What it
+//! leaves behind is cached like any other data and is evicted first.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! The cluster's tokens for operators: made, listed, revoked.
+//! Admin routes that create, list and revoke the cluster's tokens.
 //!
-//! A token is told once, in the answer that makes it; what is kept is its digest. It decides nothing about requests that bring one.
+//! A token is shown only in the response that creates it; only its digest is stored.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
-//! What operators change of a cache in use: how a service's blocks are stored, in the whole cluster; the limits and the order of
-//! eviction of the asked node, until it stops.
+//! Admin routes that tune a running cache.
 //!
-//! Reads tell what holds now. Nothing here decides whether something may be had, nor what it costs.
+//! A service's storage strategy is changed for the whole cluster. The limits and the eviction policy are changed only on the node
+//! that receives the request, until it restarts. Reads return the values in effect.
 
 mod shape;
 

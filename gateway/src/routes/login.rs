@@ -1,4 +1,4 @@
-//! Signing in with a name and a password, for a token that is good for an hour at every node.
+//! The login route: exchanges a user name and password for a token that every node accepts for one hour.
 
 use std::fmt;
 

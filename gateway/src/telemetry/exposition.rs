@@ -1,8 +1,8 @@
-//! Prometheus' text format, written from values at hand.
+//! A writer for the Prometheus text format.
 //!
 //! # Source
-//! Prometheus documentation, *Exposition formats*, text format 0.0.4: one HELP and one TYPE line before a family's samples, all of a
-//! family's samples together.
+//! Prometheus documentation, *Exposition formats*, text format 0.0.4: one HELP and one TYPE line before a family's samples, and
+//! all of a family's samples together.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;

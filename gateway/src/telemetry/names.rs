@@ -1,6 +1,6 @@
-//! Which figure has which name. Ours first; the documented ones are views of the same values.
+//! Maps the node's statistics to metric names: the `ultrakv_*` names, then the compatibility names for the same values.
 //!
-//! What the shards use and count, they record themselves; their names are not here.
+//! The shards record their own metrics, which are not listed here.
 
 use ultrakv_gateway_inference::process::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, seconds};
 use ultrakv_gateway_inference::stats::{Figures, float};

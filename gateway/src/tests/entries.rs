@@ -1,4 +1,4 @@
-//! `/v1/kv/entries/{key}`, as its users see it.
+//! Tests of `/v1/kv/entries/{key}`.
 
 use reqwest::{Response, StatusCode};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! A node of one shard with a tiny model behind both doors, and what tests ask it.
+//! Test fixture: a one-shard node that serves a tiny model, and request helpers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The `OpenAI` routes, as that protocol's clients see them.
+//! Tests of the `OpenAI`-compatible routes.
 
 use reqwest::StatusCode;
 use serde_json::{Value, json};

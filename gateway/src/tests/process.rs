@@ -1,4 +1,4 @@
-//! `POST /api/v1/kv-cache/process`, as its users see it.
+//! Tests of `POST /api/v1/kv-cache/process`.
 
 use std::time::Duration;
 

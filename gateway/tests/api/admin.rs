@@ -1,4 +1,4 @@
-//! The admin door.
+//! Tests of the admin listener.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Blocks by name: stored once, read whole or in part, one or many at a time, each service its own.
+//! Tests of the block API: writes, full and partial reads, batches, and isolation between services.
 
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json as value};

@@ -1,4 +1,4 @@
-//! The services of the house in their documented shapes.
+//! Tests of the built-in business services and their documented response shapes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The documented routes around the cache.
+//! Tests of the cache routes: statistics, health, clearing and the self-test.
 
 use reqwest::Method;
 use serde_json::json as value;

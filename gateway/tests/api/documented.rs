@@ -1,7 +1,7 @@
-//! Every route that the original system documents, with its documented body: a list of its own, which knows nothing of what the doors say
-//! of themselves, so that a route that is missing there is missed here.
+//! Calls every route that the original system documents, with its documented body. The list is independent of the gateway's
+//! OpenAPI documents, so it also catches a route that is missing from them.
 //!
-//! Left out is what the original documents twice over and one of which was chosen: BUL's bulk variant, Export IA's second
+//! Where the original documents two variants, only the chosen one is listed. This omits BUL's bulk variant, Export IA's second
 //! application, and the gateway's doubled prefix.
 
 use std::collections::BTreeMap;

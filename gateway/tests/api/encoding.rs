@@ -1,5 +1,5 @@
-//! Blocks that are stored encoded, as clients and the model meet them: the same answers without loss, answers within what was
-//! accepted with it, and never a loss for who accepts none.
+//! Tests of encoded blocks: lossless codecs give identical responses, lossy codecs stay within the accepted error, and a service
+//! that accepts no loss never gets any.
 
 use std::time::Duration;
 

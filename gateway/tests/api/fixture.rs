@@ -1,4 +1,4 @@
-//! A node with open doors, small enough to start in a moment.
+//! Test fixture: a small, fast-starting node with its listeners open.
 
 use std::collections::BTreeMap;
 use std::path::Path;

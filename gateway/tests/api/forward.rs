@@ -1,4 +1,4 @@
-//! A service of somebody else's behind a profile's route: what it is told, what callers get, and a system that lives elsewhere.
+//! Tests of profile routes that proxy an external service: the forwarded request, the caller's response, and remote systems.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What clients say of blocks to come: it reaches the policy, by every door that takes it.
+//! Tests that hints about future block use reach the eviction policy from every route that accepts them.
 
 use reqwest::Method;
 use serde_json::{Value, json as value};

@@ -1,4 +1,4 @@
-//! Rates, quotas, batches and conversations, as callers and operators meet them.
+//! Tests of rate limits, quotas, batches and conversations.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! People who sign in with a password, and what becomes of their token.
+//! Tests of password login and of the tokens that it issues.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The doors as their clients see them: a real gateway on a real node with a small model, asked over HTTP.
+//! API tests: a real gateway on a real node with a small model, called over HTTP.
 //!
 //! - [`routes`]: every route is documented and every documented route is served;
 //! - [`documented`]: every route that the original system documents, with its documented body;
@@ -6,24 +6,24 @@
 //! - [`uploads`]: large, slow and concurrent uploads of blocks;
 //! - [`binary`]: the binary protocol;
 //! - [`encoding`]: blocks that are stored encoded;
-//! - [`hints`]: what clients say of blocks to come;
-//! - [`cache`]: figures, health, clearing, the self-test;
-//! - [`admin`]: the admin door;
-//! - [`operate`]: the cluster's routes at the admin door;
-//! - [`pins`]: blocks that an operator keeps;
-//! - [`limits`]: rates, quotas, batches and conversations;
-//! - [`policy`]: which blocks go next, and why;
-//! - [`services`]: the services' own doors, as their profiles describe them;
-//! - [`business`]: the business services of the house in their documented shapes;
-//! - [`tasks`]: documents, exports, agents and workflows, which are tasks;
-//! - [`login`]: people who sign in;
-//! - [`places`]: addresses, proxies, web pages, and what is written down;
+//! - [`hints`]: hints about future block use;
+//! - [`cache`]: statistics, health, clearing and the self-test;
+//! - [`admin`]: the admin listener;
+//! - [`operate`]: cluster operations;
+//! - [`pins`]: hard pins;
+//! - [`limits`]: rate limits, quotas, batches and conversations;
+//! - [`policy`]: eviction reports;
+//! - [`services`]: listeners built from service profiles;
+//! - [`business`]: the built-in business services;
+//! - [`tasks`]: documents, exports, agents and workflows, which run as tasks;
+//! - [`login`]: password login;
+//! - [`places`]: address filters, proxies, browser origins and the audit log;
 //! - [`signed`]: signed requests;
-//! - [`tls`]: doors that speak HTTPS;
-//! - [`tokens`]: tokens that are made, used and revoked;
-//! - [`tune`]: strategies, limits and the order of eviction, changed in use;
-//! - [`webhooks`]: others that are told of what happened;
-//! - [`opening`]: what keeps the doors shut, and how they close.
+//! - [`tls`]: HTTPS listeners;
+//! - [`tokens`]: creating, using and revoking tokens;
+//! - [`tune`]: changing strategies, limits and the eviction policy at run time;
+//! - [`webhooks`]: webhook delivery;
+//! - [`opening`]: startup errors and shutdown.
 
 #![expect(
     clippy::expect_used,

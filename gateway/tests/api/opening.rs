@@ -1,4 +1,4 @@
-//! What keeps the doors shut, and how they close.
+//! Tests of startup errors that keep the listeners from opening, and of shutdown.
 
 use std::net::{SocketAddr, TcpListener};
 

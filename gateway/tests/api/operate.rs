@@ -1,4 +1,4 @@
-//! The cluster's routes at the admin door, asked of a cluster of one.
+//! Tests of the cluster operation routes, on a single-node cluster.
 
 use reqwest::Method;
 use serde_json::json as body;

@@ -1,4 +1,4 @@
-//! Hard pins, as an operator sets, sees and ends them.
+//! Tests of setting, listing and removing hard pins.
 
 use reqwest::Method;
 use serde_json::{Value, json as value};

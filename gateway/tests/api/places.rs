@@ -1,4 +1,4 @@
-//! Where requests come from: addresses, proxies, web pages; and what is written down of those who were refused.
+//! Tests of address filters, proxies and browser origins, and of the audit records of rejected requests.
 
 use std::fs;
 

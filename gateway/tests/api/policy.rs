@@ -1,4 +1,4 @@
-//! What operators are told of eviction: each shard's policy, the blocks that go next, and how one block or entry stands.
+//! Tests of the eviction reports: each shard's policy, its next victims, and the status of one block or entry.
 
 use reqwest::Method;
 use serde_json::Value;

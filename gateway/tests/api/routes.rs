@@ -1,4 +1,4 @@
-//! What is documented is what is served.
+//! Tests that the OpenAPI documents match the routes that are served.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

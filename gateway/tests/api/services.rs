@@ -1,4 +1,4 @@
-//! The services' own doors: whatever a profile describes is served, checked and documented.
+//! Tests that whatever a profile describes is served, validated and documented on the service's listener.
 
 use reqwest::Method;
 use serde_json::{Value, json};

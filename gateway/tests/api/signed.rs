@@ -1,4 +1,4 @@
-//! Requests that are signed, sent again, and sent otherwise than they were signed.
+//! Tests of signed requests: valid, replayed and altered.
 
 use std::fs;
 use std::time::Duration;

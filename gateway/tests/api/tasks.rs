@@ -1,4 +1,4 @@
-//! BUL, Export IA and Business Agents: what they take on is done, told and found again, in their documented shapes.
+//! Tests of the tasks of BUL, Export IA and Business Agents: running, status and listing, in their documented shapes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Doors that speak HTTPS, and certificates that change while they are open.
+//! Tests of HTTPS listeners and of certificate reloading.
 
 use std::fs;
 use std::path::{Path, PathBuf};

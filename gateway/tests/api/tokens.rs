@@ -1,4 +1,4 @@
-//! Tokens that are made, used and revoked while the node runs.
+//! Tests of creating, using and revoking tokens at run time.
 
 use std::time::Duration;
 

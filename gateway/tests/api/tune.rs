@@ -1,4 +1,4 @@
-//! What operators change of a cache in use: strategies of services, limits, the order of eviction.
+//! Tests of changing service strategies, limits and the eviction policy at run time.
 
 use reqwest::Method;
 use serde_json::{Value, json as value};

@@ -1,4 +1,4 @@
-//! Blocks that are streamed into pages over HTTP: large ones, slow ones, and many at once.
+//! Tests of blocks that are streamed into pages over HTTP: large, slow and concurrent uploads.
 
 use std::time::Duration;
 

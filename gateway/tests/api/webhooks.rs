@@ -1,4 +1,4 @@
-//! Others are told that tasks have ended: signed, again when they did not take it, and so that operators can see it.
+//! Tests of webhooks: signatures, retries and the operator's delivery report.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Equal calls at the same time: one goes out, the others wait for what it brings.
+//! Request coalescing (single flight): of several identical concurrent calls, one goes upstream and the others wait for its
+//! result.
 //!
-//! Whoever calls holds the [`Lead`]. When it is dropped without a word, because its client went away, the followers learn that and
-//! one of them calls. Bounded by the requests that a door takes.
+//! The caller that makes the call holds the [`Lead`]. If it is dropped without a result, because its client disconnected, the
+//! followers are woken and one of them makes the call. The table's size is bounded by the listeners' request limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

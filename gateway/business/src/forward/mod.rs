@@ -1,16 +1,15 @@
-//! A read-through cache in front of an HTTP service of somebody else's.
+//! A read-through cache in front of an external HTTP service.
 //!
-//! Only answers to GET are kept, in the domain of the calling service, so that no service reads what another was told. Equal
-//! requests at the same time are one call. An answer that is no longer fresh is given once more while a new one is fetched, and
-//! while the service is away, as far as the service allows it. It passes on the headers that it is given and chooses none; it
-//! knows no profile and no door.
+//! Only responses to GET are cached, in the calling service's domain, so that no service can read another's responses. Identical
+//! concurrent requests share one call. If the upstream service allows it, a stale response is served while it is revalidated or
+//! while the service is down. The caller chooses which headers are forwarded.
 //!
 //! ```text
-//! GET ── kept? ── fresh ───────────────────────────────► answer
-//!          │        └─ stale ── answer, and fetch aside
-//!          └─ no ── an equal call in the air? ── its answer
-//!                     └─ call ── keep ──────────────────► answer
-//!                          └─ away ── stale? ───────────► answer
+//! GET ── cached? ── fresh ───────────────────────────────► response
+//!          │          └─ stale ── respond, and refresh in the background
+//!          └─ no ── identical call in progress? ── share its response
+//!                     └─ call ── store ──────────────────► response
+//!                          └─ down ── stale copy? ───────► response
 //! ```
 
 mod flights;

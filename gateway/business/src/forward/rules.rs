@@ -1,8 +1,8 @@
-//! Which answers of an HTTP service may be kept for others, for how long, and which headers travel. Pure.
+//! HTTP caching rules: which responses a shared cache may store, for how long, and which headers are forwarded. No I/O.
 //!
 //! # Source
 //! RFC 9111 (caching), sections 3, 4.2 and 5.2; RFC 5861 (`stale-while-revalidate`, `stale-if-error`); RFC 9110, section 7.6.1
-//! (headers of one connection).
+//! (hop-by-hop headers).
 
 use std::time::Duration;
 

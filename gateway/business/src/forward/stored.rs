@@ -1,6 +1,6 @@
-//! An answer as it is kept for others, in the caller's domain, and as it is given again.
+//! The stored form of a cached HTTP response, and its conversion back into a response.
 //!
-//! How old it is follows from the time that its entry has left, so that nodes need not agree on what time it is.
+//! A response's age is derived from its entry's remaining TTL, so nodes do not need synchronized clocks.
 
 use std::time::Duration;
 

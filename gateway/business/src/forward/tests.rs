@@ -1,4 +1,4 @@
-//! A real service behind the cache, on a node of one: what it is asked, and what callers get while it is away.
+//! Tests of the HTTP cache on one node with a real upstream server: the calls that reach it, and the responses while it is down.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

@@ -1,6 +1,7 @@
-//! A request against what its route takes: every refusal names the field and says what would be right, in the caller's language.
+//! Request validation against a route's field definitions. Every error names the field and its valid values, in the caller's
+//! language.
 //!
-//! What passes is complete: defaults are filled in, and what was not given is `null`.
+//! A validated request is complete: defaults are filled in, and omitted fields are `null`.
 
 use axum::http::StatusCode;
 use serde_json::{Map, Number, Value};

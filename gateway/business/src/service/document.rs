@@ -1,4 +1,4 @@
-//! A service's door described as OpenAPI 3.1, made from the very list that is served and the very fields that are checked.
+//! The OpenAPI 3.1 document of a service, generated from the routes that are served and the fields that are validated.
 
 use serde_json::{Map, Value, json};
 use ultrakv_config::{Field, FieldKind, Fields, Route, Words};

@@ -1,4 +1,4 @@
-//! What this node has lately passed from one service to another: the last requests, without what they carried, and sums since the start.
+//! An in-memory log of this node's recent requests between services, without their payloads, and totals since the start.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! The language that a caller reads, out of `Accept-Language`.
+//! Chooses the response language from `Accept-Language`.
 
 use axum::http::HeaderMap;
 use ultrakv_config::Words;

@@ -1,12 +1,13 @@
-//! The business services: one generic mechanism that serves whatever a profile describes.
+//! The business services: one generic engine that serves the routes that a profile describes.
 //!
 //! ```text
-//! request ─► door ─► check (fields, defaults) ─► with (filled) ─► action ─► answer (filled) ─► response
-//!                    └───────────── all of it as the profile says ─────────────┘
+//! request ─► listener ─► check (fields, defaults) ─► with (rendered) ─► action ─► answer (rendered) ─► response
+//!                        └──────────────────── defined by the profile ────────────────────┘
 //! ```
-//! A `Service` is a profile whose every word was understood: its templates parse and name only what there is, its actions exist and
-//! get what they need, its paths do not meet. What was not understood keeps the node from starting, with file and line. Nothing here
-//! knows a service by name; `docs/services.md` tells how one is made.
+//!
+//! A `Service` is a validated profile: its templates parse and refer only to known names, its actions exist and have their
+//! required parameters, and its paths do not conflict. An invalid profile stops the node from starting, with the file and line in
+//! the error. No code here is specific to one service; `docs/services.md` explains how to add one.
 
 pub(crate) mod action;
 mod check;

@@ -1,5 +1,5 @@
-//! Asking one service of this node on behalf of another: the same check, the same action, the same places and figures as at its own
-//! door, without a network between them.
+//! In-process calls from one service to another, with the same validation, action, concurrency limit and statistics as a request
+//! to the service's own listener.
 
 use axum::http::StatusCode;
 use axum::response::Response;

@@ -1,4 +1,4 @@
-//! From profiles to services: every word is understood before a door opens, or the node does not start.
+//! Compiles profiles into services. Every profile is validated before a listener opens; on an error, the node does not start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

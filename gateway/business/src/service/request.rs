@@ -1,5 +1,4 @@
-//! One request to a service, from what was sent to what is answered, whichever way it came: through the service's own door, or from
-//! another service of this node.
+//! Handles one request to a service, whether it came through the service's listener or from another service of this node.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

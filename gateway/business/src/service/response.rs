@@ -1,7 +1,7 @@
-//! The end of every request: the answer is made of what the action says, and kept where the profile wants that. And the requests whose
-//! text is told while the model writes it: `token` events, then `done` with that same answer, or `error` with a problem.
+//! Builds a service's response from the action's result, and stores it if the profile asks for that.
 //!
-//! What stands in an event is what `process` puts there, so that one client reads both. It must never know who makes the text.
+//! A streamed response consists of `token` events, followed by `done` with that same response or `error` with a problem. The
+//! events have the same format as those of `process`, so one client can read both.
 
 use std::convert::Infallible;
 use std::time::Duration;

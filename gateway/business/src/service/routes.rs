@@ -1,4 +1,4 @@
-//! The routes of one service's own door: those of its profile, and what every such door has.
+//! The router of a service's listener: the profile's routes, and the standard routes that every service has.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,11 @@
-//! Values with expressions in them: what a profile writes under `with` and `answer`.
+//! JSON values with template expressions, as a profile writes them under `with` and `answer`.
 //!
-//! A text that is one `{{ expression }}` and nothing else becomes its value, of any type; any other text with braces is a template and
-//! becomes text; everything else stands as it is. Profiles are the operator's, so templates may loop; what callers send is only ever
-//! a value in them, never a template.
+//! A string that consists of a single `{{ expression }}` evaluates to that expression's value, of any type. Any other string with
+//! braces is a template and renders to a string. Everything else is literal. Profiles come from the operator, so templates may
+//! contain loops; caller input is only ever a value, never a template.
 //!
 //! # Source
-//! Jinja's syntax, as minijinja has it.
+//! Jinja syntax, as implemented by minijinja.
 
 use std::sync::LazyLock;
 

@@ -1,6 +1,6 @@
-//! Where a service keeps small things: entries of the cluster, in the service's own domain, under names that no client's can equal.
+//! A service's store for small values: cluster entries in the service's domain, under names that cannot collide with a client's.
 //!
-//! Every node finds what any node has put there. Cached things may go at any time; kept ones stay for their time.
+//! Every node sees what any node has stored. `cached` values may be evicted at any time; `kept` values stay until they expire.
 
 use std::time::Duration;
 

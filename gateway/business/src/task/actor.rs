@@ -1,7 +1,8 @@
-//! Who runs what on this node: looks at the boards, claims what there is room for, begins it, and stops what is no longer ours.
+//! The task runner: polls the boards, claims as many tasks as it has capacity for, starts them, and stops those that it no longer
+//! owns.
 //!
-//! The boards are the truth and the actor's memory only follows them: whatever it forgets, or another node does meanwhile, the next
-//! look puts right. When it dies, what it ran stops with it, and its next life claims it again. It must never know what a task does.
+//! The boards are authoritative. The next poll corrects the actor's state for anything that it lost or that another node changed.
+//! If the actor dies, its tasks stop with it, and its next incarnation claims them again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

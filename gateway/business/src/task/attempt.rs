@@ -1,4 +1,4 @@
-//! One attempt at a task: it begins, does the work, and writes down how it ended. It must never know what the work is.
+//! One attempt at a task: marks it as started, runs the work, and records the outcome.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;

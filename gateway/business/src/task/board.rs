@@ -1,14 +1,15 @@
-//! Which tasks of a service wait or run, and who runs them: one small value that all nodes change by compare-and-set.
+//! The task board: a service's queued and running tasks and their runners, in one small value that all nodes update by
+//! compare-and-set.
 //!
-//! Whoever runs a task holds a claim on its row. A life that has claims raises its own count, its *beat*, at every look; who sees a
-//! beat stand still for long (see [`super::watch`]) may take its rows. So no node compares its clock with another's, and a claim costs
-//! no write of its own. A task that was put off has no claim: it waits here, in the order in which the pauses end, and takes no place
-//! from those that can go on. Pure: it must never know entries, clocks or what a task does.
+//! A runner holds a claim on the row of each task that it runs. An incarnation with claims increments its heartbeat counter (its
+//! *beat*) at every poll. A node that sees a heartbeat stall (see [`super::watch`]) may take over its rows. Nodes therefore never
+//! compare clocks, and a claim needs no write of its own. A deferred task has no claim: it waits on the board, ordered by the end
+//! of its pause, and does not count against runnable tasks. This module does no I/O and reads no clock.
 //!
 //! # Invariants
-//! 1. A row has one claim at most, and each new claim has a higher attempt: what an earlier attempt writes afterwards is told by it.
-//! 2. No more than [`OPEN_MAX`] rows: past it a new task is refused, or joins the bounded queue of those that come up later.
-//! 3. Only lives with claims have beats.
+//! 1. A row has at most one claim, and each new claim has a higher attempt number, which exposes late writes by earlier attempts.
+//! 2. There are at most [`OPEN_MAX`] rows. Beyond that, a new task is rejected or joins the bounded overflow queue.
+//! 3. Only incarnations with claims have heartbeats.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! A task as it is kept: what is to be done, how far it is, what came of it. Pure: it must never know who keeps it.
+//! The task record (*card*): a task's input, progress and result. No I/O.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! What may be done to a task: made, read, paused, cancelled, deleted. It must never know who runs it.
+//! Operations on a task: create, read, pause, cancel and delete.
 
 use bytes::Bytes;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! How a task's records change together, in an order that leaves nothing behind whenever its node dies. It must never know doors.
+//! Updates that span several records of a task, ordered so that a node crash at any point leaves nothing behind.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Documents that the model writes: the service's own words first, so that all its prompts share a prefix, then what this one is about.
-//! The text is kept as it came, and beside it a file of the format asked for.
+//! Document generation by the model. The generated text is stored unchanged, together with a file in the requested format.
 //!
-//! Equal orders have equal prompts: what was written once is found in the cache, on any node. It must never know routes.
+//! The service's own text comes first in the prompt, so that all its prompts share a prefix. Identical requests produce identical
+//! prompts, so a repeated document is a cache hit on any node.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! The tasks of a service that have ended, as its lists show them, and what all of them came to. Pure: it must never know entries.
+//! The list of a service's ended tasks, and totals over all of them. No I/O.
 //!
 //! # Invariants
-//! 1. No more than [`ENDED_MAX`] tasks, nor more bytes than its owner allows: the oldest give way, and whoever changed the list deletes
-//!    what they left.
-//! 2. A task is counted once, however often its end is told.
+//! 1. The list holds at most [`ENDED_MAX`] tasks, within a byte limit. The oldest are dropped first, and the node that updated
+//!    the list deletes their data.
+//! 2. A task is counted once, however often its end is reported.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,5 +1,4 @@
-//! Why the task store refuses. Each reason has a stable code and a hint; how it looks to a caller of HTTP is decided here too, so that
-//! every door says it alike.
+//! Errors of the task store, each with a stable code and a hint. Their HTTP mapping is here too, so that all routes agree.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,4 @@
-//! Exports: a document that a caller sent, scored and written as one of eight formats, on a thread that may block. It must never know
-//! routes nor where files go.
+//! Export tasks: score a caller's document and convert it to one of eight formats, on a blocking thread.
 
 use std::sync::Arc;
 

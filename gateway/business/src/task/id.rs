@@ -1,4 +1,5 @@
-//! The name of a task: unique in the whole cluster, in the order of making, and safe wherever it is put, for only its own form is read.
+//! Task ids: unique in the cluster and ordered by creation time. Only the canonical form parses, so an id is safe to embed
+//! anywhere.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Finding tasks: a service's open and ended ones together, the newest first, in pages. It must never know who asks.
+//! Paginated listing of a service's open and ended tasks, newest first.
 
 use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;

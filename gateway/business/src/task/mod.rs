@@ -1,31 +1,32 @@
-//! Tasks: work that outlives its request, and the node that does it.
+//! Tasks: background work that outlives its request and survives the loss of the node that runs it.
 //!
 //! ```text
-//!  door ── create ──▶ card + row on the board ──▶ whoever looks first claims it ──▶ work ──▶ result in the card
-//!                        (kept entries)                │  dies                        ▲
-//!                                                      ▼                              │
-//!                                      its beat stands still: another node claims it ─┘  from what was saved
+//!  route ── create ──▶ card + row on the board ──▶ first node to poll claims it ──▶ work ──▶ result in the card
+//!                         (kept entries)                │  dies                       ▲
+//!                                                       ▼                             │
+//!                                       its heartbeat stalls: another node claims it ─┘  from the saved state
 //! ```
-//! Everything that is known of a task lies in kept entries of the cluster: linearizable, replicated, the same on every node. A **card**
-//! is one task; the **board** of a service lists those that wait or run and who has claimed them; its **ended** list has those that are
-//! over. On each node one actor looks at the boards every [`LOOK_EVERY`], and at once when something changed here.
+//!
+//! All task state is in `kept` cluster entries, which are linearizable and replicated. A **card** is the record of one task. A
+//! service's **board** lists its queued and running tasks and their claims, and its **ended** list holds the finished ones. On
+//! each node, one actor polls the boards every [`LOOK_EVERY`], and immediately after a local change.
 //!
 //! # Invariants
-//! 1. Only the attempt that a card names writes to it; an older one finds out and stops.
-//! 2. A card is written before its row and ends before its row goes: a row leads to its card, and whoever finds a row of a task that is
-//!    over takes it off. Whoever listens for ends is told in between.
-//! 3. Everything has a bound: open tasks [`OPEN_MAX`] and [`TasksPlan::further_max`], ended ones [`ENDED_MAX`] and their bytes, running
-//!    ones [`RUNNING_SERVICE_MAX`] and [`TasksPlan::running_max`], time [`KEPT_FOR`].
-//! 4. Only what goes on has a place: a task that puts itself off waits on its board, and whoever looks there when its rest is over takes
-//!    it up.
+//! 1. Only the attempt named in a card writes to it; an older attempt detects this and stops.
+//! 2. A card is written before its row is added, and is marked as ended before its row is removed. So every row has a card, and
+//!    any node that finds the row of an ended task removes it. Listeners are notified between those last two steps.
+//! 3. Everything is bounded: open tasks by [`OPEN_MAX`] and [`TasksPlan::further_max`], ended tasks by [`ENDED_MAX`] and a byte
+//!    limit, running tasks by [`RUNNING_SERVICE_MAX`] and [`TasksPlan::running_max`], and retention by [`KEPT_FOR`].
+//! 4. Only running tasks use runner capacity. A deferred task waits on its board, and the first node to poll after its pause
+//!    resumes it.
 //!
-//! | File | Knows | Must never know |
-//! |---|---|---|
-//! | `board`, `watch`, `ended`, `card` | what holds of tasks | entries, clocks, work |
-//! | `records` | kept entries and compare-and-set | tasks |
-//! | `actor`, `attempt` | who runs what, and how an attempt ends | what the work is |
-//! | `work` | what a kind of work is | how tasks are kept |
-//! | `document`, `export` | two kinds of work | routes |
+//! | Module | Responsibility |
+//! |---|---|
+//! | `board`, `watch`, `ended`, `card` | task state and its rules, without I/O or clocks |
+//! | `records` | storage in `kept` entries, with compare-and-set |
+//! | `actor`, `attempt` | claiming and running tasks |
+//! | `work` | the interface that each kind of task implements |
+//! | `document`, `export` | two kinds of task |
 
 mod actor;
 mod attempt;

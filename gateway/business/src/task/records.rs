@@ -1,7 +1,7 @@
-//! What tasks are kept in: entries of the cluster that are never evicted, changed by compare-and-set, large values in pieces.
+//! The storage layer of tasks: non-evictable cluster entries, updated by compare-and-set, with large values split into chunks.
 //!
-//! Each service's records lie under a salt of their own that no caller can send, so that no door that reads entries by name reaches
-//! them. Clearing a service's cache voids them with everything else of the service. It must never know what a task is.
+//! Each service's records use a salt that no caller can send, so the entry API cannot reach them. Clearing a service's cache
+//! invalidates them along with the service's other data.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Responsible for what tasks promise, on a real node with two that run them: each ends once, whoever dies meanwhile.
+//! Tests of the task store with two runners: every task ends exactly once, whichever runner dies.
 //!
-//! The two share one cluster of one node and have names of their own, so that one can be killed and the other is still there.
+//! The runners share a single-node cluster but have separate identities, so that one can be killed while the other continues.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

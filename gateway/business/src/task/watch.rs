@@ -1,11 +1,11 @@
-//! Who of those that run tasks is gone, and which tasks have rested enough, as one node sees it by its own clock. Pure: time is an
+//! Failure detector for task runners, and timer for deferred tasks. It uses only the local clock, which is passed in as an
 //! argument.
 //!
-//! A life is gone when its beat stood still for [`LOOKS_MAX`] looks, each at least a period after the last. Only looks that found the
-//! board count: while nobody can read it nobody can beat either, and nobody is taken for dead.
+//! An incarnation is considered dead when its heartbeat is unchanged for [`LOOKS_MAX`] polls, each at least one period after the
+//! last. Only polls that could read the board count: while it is unreadable, no runner can update its heartbeat either.
 //!
-//! A rest begins for each node when it first sees the task rest. A node that starts lets a task rest anew, which is harmless: the others,
-//! and the one that gave it up, go on counting.
+//! Each node times a task's pause from when it first sees the task deferred. A node that has just started therefore waits the
+//! full pause again. This is harmless, because the other nodes, including the one that deferred the task, keep counting.
 
 use std::collections::BTreeMap;
 

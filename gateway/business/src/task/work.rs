@@ -1,7 +1,7 @@
-//! What a kind of work is to the task store: something that takes an input and ends with a result, a fault, or a rest.
+//! The interface that each kind of task implements: it takes an input and ends with a result, a failure or a pause.
 //!
-//! Whoever does the work never thinks of claims, nodes or cancelling: when a task is cancelled, or taken by another node, its future is
-//! dropped. It must never know how tasks are kept.
+//! An implementation does not deal with claims, nodes or cancellation. When a task is cancelled or taken over by another node,
+//! its future is dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,4 +1,4 @@
-//! Who is told of tasks, and what became of the messages, for operators. It must never know how they are sent.
+//! Admin routes for webhooks: list them with their delivery status, and remove one.
 
 use axum::Json;
 use axum::extract::{Path, State};

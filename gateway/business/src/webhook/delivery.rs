@@ -1,5 +1,5 @@
-//! Brings one message to its target, however often that takes. Between two attempts the message lies on its board and takes no place from
-//! others. It must never know what the message says.
+//! The delivery worker: sends one message to its target, with retries. Between attempts, the message waits on its board and uses
+//! no runner capacity.
 
 use std::time::Duration;
 

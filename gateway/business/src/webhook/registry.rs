@@ -1,7 +1,6 @@
-//! Whom callers want told of a service's tasks: one record a service, so that whoever tells of an end reads once. It must never know who may
-//! ask for it.
+//! The webhooks that callers have registered. There is one record per service, so notifying of a task's end takes one read.
 //!
-//! The records lie beside those of the deliveries: kept entries under a salt that no caller can send, so that no door shows a secret.
+//! Like the deliveries, the records are `kept` entries under a salt that no caller can send, so no route can expose a secret.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

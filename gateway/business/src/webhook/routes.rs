@@ -1,4 +1,4 @@
-//! Webhooks as callers register them: who is to be told when tasks end. It must never know how anybody is told.
+//! The routes with which callers register, list and remove webhooks.
 
 use axum::Json as Answer;
 use axum::extract::{Path, State};

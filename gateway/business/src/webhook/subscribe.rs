@@ -1,7 +1,7 @@
-//! What callers ask for: to be told of tasks, at a URL of theirs. It must never know how messages are sent.
+//! Webhook registration: validates a caller's request and records it for the services concerned.
 //!
-//! A webhook is told of the tasks of the caller's service and of those whose routes its door has too; a service without a profile has no
-//! tasks of its own, and stands for all that have.
+//! A webhook covers the tasks of the caller's service and of the services that it mounts. A service without a profile has no
+//! tasks of its own, so its webhooks cover all services that have one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! An agent's capability, asked of the model. It must never know routes nor workflows.
+//! Runs one capability of an agent by prompting the model.
 
 use serde_json::{Map, Value};
 use ultrakv_actors::clock::Deadline;

@@ -1,4 +1,4 @@
-//! Steps that reach others: those of the node's configured targets that callers may name, and nobody else. It must never know addresses.
+//! Workflow steps that make outbound requests. They can reach only the configured targets that callers are allowed to use.
 
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use futures::FutureExt;

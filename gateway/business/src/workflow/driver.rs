@@ -1,7 +1,7 @@
-//! Drives one run of a workflow from turn to turn. It must never know what a step does.
+//! The workflow driver: advances one run, event by event.
 //!
-//! The run is saved after every event and before the steps that follow from it begin: whoever goes on after a death knows every step that
-//! may have been done.
+//! The run is saved after every event and before the resulting steps start. A node that takes over after a crash therefore knows
+//! every step that may have run.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;

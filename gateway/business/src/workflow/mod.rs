@@ -1,20 +1,22 @@
-//! Workflows that really run: a pure state machine says what comes next, and here it is done.
+//! Workflow execution: a pure state machine decides which steps come next, and this module runs them.
 //!
 //! ```text
-//!  definition (kept) ── execute ──▶ task ──▶ driver ──▶ Run (pure) ── Start ──▶ step: agent, document, call, message
+//!  stored definition ── execute ──▶ task ──▶ driver ──▶ Run (pure) ── Start ──▶ step: agent, document, call, message
 //!                                              │  ▲                               │
-//!                                  saved at every turn, before its steps begin    └── Finished, Failed
+//!                                  saved after each event, before steps start     └── Finished, Failed
 //! ```
-//! A run is a task of the store: when its node dies another node reads the run as it was saved and goes on. Steps that were at work there
-//! begin again, but for those that may not be done twice (a message, a call that is not repeatable): these fail, and say so.
 //!
-//! | File | Knows | Must never know |
-//! |---|---|---|
-//! | `driver` | turns, saving, resting | what a step does |
-//! | `step`, `agent` | how each kind of step is done | turns |
-//! | `outside` | what calls and messages need of whoever makes them | connections |
-//! | `calls` | how configured targets are called for it | addresses |
-//! | `shelf` | definitions that are kept | runs |
+//! A run is a task. If its node dies, another node loads the saved run and continues. Steps that were in progress start again,
+//! except those that must not be repeated (a message, or a call that is not marked repeatable); these fail with an error that
+//! says so.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `driver` | the event loop, saving and pausing |
+//! | `step`, `agent` | running each kind of step |
+//! | `outbound` | the interface for calls and messages |
+//! | `calls` | its implementation over the configured targets |
+//! | `store` | stored workflow definitions |
 
 pub mod agent;
 mod calls;

@@ -1,4 +1,4 @@
-//! What steps that reach others need: somebody who makes calls to configured targets, and somebody who delivers messages.
+//! The interface through which workflow steps call configured targets and send messages.
 
 use futures::future::BoxFuture;
 use serde_json::{Map, Value};

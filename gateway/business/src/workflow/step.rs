@@ -1,4 +1,4 @@
-//! How each kind of step is done. It must never know turns, nor what comes next.
+//! Runs each kind of workflow step.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Definitions that a service keeps, to be run whenever it likes. It must never know how a run goes.
+//! The store of a service's workflow definitions.
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};

@@ -1,19 +1,18 @@
-//! The right to generate: how a request gets one of the node's few generation slots.
+//! Admission control: how a request obtains one of the node's few generation slots.
 //!
 //! ```text
-//!   seat (none free: Busy) ──► what it will cost ──► GatewayActor: in time? ── queue ── slot free, its turn ──► permit ──► generation
+//!   queue permit (none free: Busy) ──► cost estimate ──► GatewayActor: in time? ── queue ── slot free ──► generation permit
 //! ```
-//! A **seat** is a place in the house, waiting or generating; there are as many as slots and queue
-//! places together, so the actor's mailbox and queue are bounded, and each service has some that no other takes. A **permit** is a
-//! slot; it keeps its seat until the generation's thread is done with it. The count of permits out lives outside the
-//! actor, so an actor that was killed and started again never admits more than there are slots, and
-//! the generations of its former life go on undisturbed; whoever was still waiting is told at once.
 //!
-//! Services take turns by weight and cost (see `queue`). How long a newcomer would wait is foreseen from who goes before it, who
-//! generates now and how fast the node was lately. One whose answer would come after its deadline, or whose wait is longer than its
-//! service lets callers wait, is told so at once, and when there will be room. Who is in the queue is told so later only where others
-//! overtook it for so long that it cannot make it any more, however fast things go. A waiter that gives up drops its `Waiting`, which
-//! frees its place. This module knows nothing of prompts or models.
+//! A request holds a **queue permit** while it waits or generates. There are as many as slots and queue positions together, which
+//! bounds the actor's mailbox and queue, and some are reserved for each service. A **generation permit** is a slot; it keeps the
+//! queue permit until the generation's thread finishes. Outstanding permits are counted outside the actor, so a restarted actor
+//! never admits more generations than there are slots. Running generations survive the restart; queued requests fail at once.
+//!
+//! Services are scheduled by weight and cost (see `queue`). A new request's wait is estimated from the requests ahead of it, the
+//! running generations and the node's recent speed. If it would miss its deadline or exceed its service's wait limit, it is
+//! rejected at once, with a retry time. A request that is already queued is rejected only if others have overtaken it for so long
+//! that it cannot meet its deadline at any speed. A request that gives up drops its `Waiting`, which frees its queue position.
 
 mod pace;
 mod permits;

@@ -1,7 +1,7 @@
-//! How fast this node generates lately, which is what a wait is foreseen from. It knows nothing of queues or models.
+//! Estimates the node's recent generation speed, from which waits are predicted.
 //!
-//! A token of a prompt costs a fraction of one that is generated, so each has a speed of its own. Answers often end before they have as
-//! many tokens as they may: they are taken to be as long, in proportion, as answers were lately.
+//! A prompt token costs a fraction of a generated token, so the two speeds are tracked separately. Responses often end before
+//! their token limit, so their length is estimated from the fraction of the limit that recent responses used.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Places to wait and to generate: how many there are, and how many of them a service can count on.
+//! Queue permits: a shared pool, and a reserve for each service.
 //!
-//! Half of the places to wait are divided among the services by weight; nobody else takes them. The rest, and the places of those
-//! who generate, are for whoever comes first. So a flood fills what is common and its own, and the others still get in. It knows
-//! nothing of turns.
+//! Half of the queue positions are reserved for the services, divided by weight. The other half, and the permits for running
+//! generations, are first come, first served. A flood from one service can thus fill the shared pool and its own reserve, but
+//! other services are still admitted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

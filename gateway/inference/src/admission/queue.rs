@@ -1,16 +1,15 @@
-//! Who may generate next: the pure queue behind the gateway actor.
+//! The weighted fair queue that decides which request generates next. No I/O, clocks or threads.
 //!
-//! Services take turns by weight, so that none waits for another's flood; inside a service the urgent go first, and nobody is
-//! overtaken for ever. It knows neither time nor threads nor what a waiter is; its length is bounded by the seats that waiters bring
-//! with them.
+//! Services are scheduled by weight, so that one service's flood does not delay the others. Within a service, higher priorities
+//! go first, but no request starves. The queue's length is bounded by the queue permits that its waiters hold.
 //!
-//! Each service has an account in virtual time. Who is let in moves its service's account on by its tokens over the service's weight,
-//! and the service whose account stands lowest is next. One that comes back after a while begins where the queue stands now: what it
-//! did not use is gone.
+//! Each service has a virtual time. Admitting a request advances it by the request's tokens divided by the service's weight, and
+//! the service with the lowest virtual time goes next. A service that was idle resumes at the queue's current virtual time, so it
+//! cannot save up credit.
 //!
 //! # Source
-//! Start-time fair queueing: Goyal, Vin and Cheng, "Start-time Fair Queuing", 1996. Two services that both always have somebody waiting
-//! get, over any stretch, tokens in proportion to their weights but for one request of each.
+//! Start-time fair queueing: Goyal, Vin and Cheng, "Start-time Fair Queuing", 1996. Over any interval, two backlogged services
+//! receive tokens in proportion to their weights, to within one request each.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Who generates now, and when each is thought to be done: how long a newcomer would wait for a slot. It knows nothing of turns.
+//! The occupied generation slots and their expected finish times, from which a new request's wait is estimated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Admission and the gateway actor together, without a model.
+//! Tests of admission control together with the gateway actor, without a model.
 
 use std::time::Duration;
 

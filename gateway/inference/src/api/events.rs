@@ -1,8 +1,7 @@
-//! Server-sent events out of the process path: how an answer streams, whatever the protocol.
+//! Streams a response as server-sent events, for any of the inference APIs.
 //!
-//! The body is driven by whoever reads it: when the client goes away the body is dropped, with it the
-//! path's stream, and the generation ends. A comment is sent while a long prompt computes, so that
-//! proxies keep the connection and a vanished client is noticed. Knows events, not their contents.
+//! The client drives the body. When it disconnects, the body and its response stream are dropped, which ends the generation.
+//! During a long prefill, comments are sent so that proxies keep the connection open and a lost client is detected.
 //!
 //! # Source
 //! WHATWG HTML, section 9.2 "Server-sent events".

@@ -1,9 +1,7 @@
-//! A JSON object read field by field, each with its rule, so that every refusal names the field, says
-//! what was wrong with it and what would be right.
+//! A field-by-field reader for JSON request objects. Every error names the field, the fault and the valid values.
 //!
-//! Serde's derived readers stop at the first unknown name without knowing what it should have been;
-//! the doors that promise "never ignored" need more. A field given as `null` counts as not given.
-//! Knows JSON and problems; knows no route.
+//! Serde's derived deserializers stop at the first unknown field and cannot suggest the intended name, which is not enough for
+//! routes that promise never to ignore a parameter. A `null` field counts as omitted.
 
 use serde_json::{Map, Value};
 use ultrakv_gateway_core::problem::Problem;

@@ -1,7 +1,4 @@
-//! What the heads of requests say that every generating door honours: how far caches may be used, and
-//! whether the answer may stream.
-//!
-//! Knows header names; knows no body.
+//! The request headers that every generation route honours: `Cache-Control`, and `Accept` for streaming.
 
 use axum::http::{HeaderMap, StatusCode, header};
 use ultrakv_gateway_core::problem::Problem;

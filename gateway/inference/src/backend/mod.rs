@@ -1,9 +1,8 @@
-//! What the process path needs of a model, whoever runs it: this process, or servers of others.
+//! The interface to a model backend, which is either in this process or on external servers.
 //!
-//! A back end in this process turns prompts into tokens and tokens into generations whose K/V enters and leaves in
-//! whole blocks. Everything here is synchronous work for a thread that may block; deadlines, queues,
-//! caches and doors are unknown to it. Its errors are the process path's, because what can go wrong
-//! with a prompt is the same whoever looks at it.
+//! An in-process backend tokenizes prompts and runs generations, importing and exporting K/V in whole blocks. Its methods are
+//! synchronous and meant for a blocking thread; the caller handles deadlines, queueing and caching. Backends return the
+//! pipeline's error type, because a prompt can fail in the same ways on any of them.
 
 mod openai;
 

@@ -1,6 +1,4 @@
-//! What the process path hands back: the answer itself, and how this request came by it.
-//!
-//! Knows nothing of the shapes in which doors write it down.
+//! The result of an inference request: the response, and how the cache contributed to it. Independent of any API's format.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Many requests at once: equal ones are computed once, the answers keep the order, and each request fails for itself.
+//! Batch processing: identical requests are computed once, results keep their order, and requests fail independently.
 //!
-//! Each takes its turn like any other request, a few at a time, so that a batch is no way past the queue. It knows no protocol.
+//! A batch's requests pass through admission like any others, a few at a time, so a batch cannot bypass the queue.
 
 use std::collections::BTreeMap;
 

@@ -1,13 +1,10 @@
-//! The canonical form of a request: one byte string for everything that changes the answer, and
-//! its digest.
+//! The canonical form of a request, and its digest: one byte string that encodes everything that affects the response.
 //!
-//! Two requests have the same form exactly when any answer to one is an answer to the other, so the
-//! encoding must be injective: every part is preceded by its length or is of fixed size, and every
-//! optional part by a presence byte. What does *not* change the answer is normalised away: under
-//! greedy decoding (temperature 0) neither `top_p` nor the seed is looked at.
+//! Two requests have the same form exactly when any response to one is valid for the other. The encoding must therefore be
+//! injective: every part has a fixed size or a length prefix, and every optional part has a presence byte. Parameters that do
+//! *not* affect the response are normalised away: greedy decoding (temperature 0) ignores `top_p` and the seed.
 //!
-//! The digest is not a secret and separates no services; whoever stores under it does so inside the
-//! caller's effective domain.
+//! The digest is not secret and does not separate services. Anything stored under it must be in the caller's effective domain.
 
 use crate::backend::ChatMessage;
 use crate::process::request::{ProcessRequest, Prompt, Sampling};

@@ -1,7 +1,5 @@
-//! The block chain of one generation: which addresses its whole blocks have, which of them may be
-//! looked up, and whether what the cache lends for them may be used.
-//!
-//! Pure. It knows keys and headers, and neither the cache nor the model.
+//! The block chain of one generation: the addresses of its full blocks, which of them may be looked up, and whether a cached
+//! block is usable. No I/O.
 
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Codec, KeyInputs, KeySpace};
 

@@ -1,9 +1,8 @@
-//! One flight from take-off to landing: the response entry once more, a slot, the longest cached
-//! prefix, the generation, and what it leaves in the cache.
+//! Computes one flight on the in-process model: rechecks the response cache, acquires a slot, restores the longest cached prefix,
+//! generates, and stores the new blocks and the response.
 //!
-//! Runs as a task of its own, so that it belongs to everybody who waits and ends when nobody does. It
-//! never fails because of the cache: a lookup in doubt is a miss, a store that does not take a block
-//! is not offered the ones after it, which nobody could reach.
+//! It runs as its own task, shared by all waiting requests, and ends when none is left. Cache errors never fail it: a failed
+//! lookup counts as a miss. After one block is not stored, later blocks are not offered, because they would be unreachable.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,9 +1,9 @@
-//! Conversations that go on: what was said so far is kept in the cluster, and a request sends only what is new.
+//! Server-side conversations: the history is stored in the cluster, and a request sends only the new message.
 //!
-//! The prompt is everything said before and the new text after it, so that it begins with blocks that the cache has: of a long
-//! conversation only the last message is computed. What was said is a kept entry under the service's domain: it survives the node
-//! that answered, is forgotten after a while without a message, and when there is doubt about it the request fails rather than begin
-//! anew. Two messages at once would each miss the other, so the second to be answered is refused. It knows no protocol.
+//! The prompt is the history followed by the new text, so it starts with cached blocks and only the last message is computed. The
+//! history is a `kept` entry in the service's domain. It survives the loss of the serving node and expires after a period without
+//! messages. If it cannot be read, the request fails rather than start a new conversation. Two concurrent messages would not see
+//! each other, so the one that finishes second is rejected.
 
 use bytes::Bytes;
 use ultrakv_actors::Domain;

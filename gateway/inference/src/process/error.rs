@@ -1,7 +1,7 @@
-//! Why a request to the process path did not get an answer.
+//! Errors of the inference pipeline.
 //!
-//! One enum, because every door shows the same failures in its own clothes. Cloneable, because a
-//! failed computation fails every request that waited for it, with the same words.
+//! There is one enum because every API reports the same failures, each in its own format. It is `Clone` because a failed
+//! computation returns the same error to every request that waited for it.
 
 use std::time::Duration;
 

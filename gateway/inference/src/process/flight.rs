@@ -1,17 +1,14 @@
-//! Single flight: equal requests in the air at the same time are computed once.
+//! Single flight: identical concurrent requests are computed once.
 //!
-//! A **flight** is one computation with a growing text, and everybody who waits for it. The text is
-//! kept whole rather than sent through a channel: a follower that joins late reads it from the
-//! start, a slow reader finds several pieces merged into one instead of holding anybody back, and
-//! the memory is that of one answer however many read it. Nothing here can block the computation.
+//! A **flight** is one computation, its growing text, and the requests that wait for it. The text is kept in one buffer rather
+//! than sent through a channel. A late follower reads it from the start, a slow reader gets several pieces merged without
+//! delaying the others, and memory use does not depend on the number of readers. Nothing here can block the computation.
 //!
-//! Whoever waits holds a [`Subscription`]; the computation holds the [`Lead`]. When the last
-//! subscription is dropped the flight is *abandoned*: nobody can join it any more, and the lead
-//! learns of it, stops, and frees its thread. When the lead is dropped without an outcome (its task
-//! panicked or was aborted) every subscription fails with [`ProcessError::Lost`]; none waits for ever.
+//! Each waiting request holds a [`Subscription`]; the computation holds the [`Lead`]. When the last subscription is dropped, the
+//! flight is *abandoned*: it can no longer be joined, and the lead stops and frees its thread. If the lead is dropped without an
+//! outcome (its task panicked or was aborted), every subscription fails with [`ProcessError::Lost`], so none waits for ever.
 //!
-//! Flights never cross domains because their keys are derived under the caller's domain. This
-//! module knows neither models nor doors nor time.
+//! Flights never cross domains, because their keys are derived in the caller's domain.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,10 +1,8 @@
-//! One generation on one blocking thread: restore, prefill chunk by chunk, decode token by token.
+//! One generation on a blocking thread: restores the cached prefix, prefills chunk by chunk, and decodes token by token.
 //!
-//! Text goes straight into the flight, which never blocks; blocks and the end go through a bounded
-//! channel, in that order, so that whoever sees the end knows that every earlier block was handed to
-//! the cache. Between two chunks or tokens the thread looks whether anybody still waits, so that an
-//! abandoned generation ends within one of them. It knows no cache, no clock but a stopwatch and no
-//! door.
+//! Text goes directly to the flight, which never blocks. Blocks and then the final event go through one bounded channel, so the
+//! final event implies that every block was handed to the cache. Between chunks and between tokens, the thread checks whether any
+//! request is still waiting, so an abandoned generation stops within one chunk or token.
 
 use std::sync::Arc;
 use std::time::Duration;

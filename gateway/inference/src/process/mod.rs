@@ -1,17 +1,15 @@
-//! The process path: request → canonical form → response entry (hit: answer) → tokens → block keys
-//! → longest cached prefix → the model continues from there → new blocks and the response are
-//! stored.
+//! The inference pipeline (the *process path*): checks the response cache, tokenizes the prompt, restores its longest cached
+//! prefix, generates the rest, and stores the new blocks and the response.
 //!
-//! [`Processor`] is the only door into it, for every protocol. It knows no protocol and no JSON;
-//! blocks and entries it reaches through the cluster's handle, the model through a back end, a slot
-//! to compute in through admission.
+//! [`Processor`] is the single entry point for every API, and is independent of HTTP and JSON. It reaches blocks and entries
+//! through the cluster handle, the model through a backend, and generation slots through admission control.
 //!
 //! ```text
-//! open ── response entry? ── yes ──────────────────────────────────────────► answer
+//! open ── cached response? ── yes ─────────────────────────────────────────► response
 //!              │ no
-//!              ├─ an equal request in the air ── follow it ────────────────► its answer
-//!              └─ take off: slot ─ tokens ─ prefix ─ prefill ─ decode ─ store ─► answer
-//!                               └─ or the model's servers ──────────────┘
+//!              ├─ identical request in progress ── follow it ──────────────► its response
+//!              └─ new flight: slot ─ tokens ─ prefix ─ prefill ─ decode ─ store ─► response
+//!                                 └─ or external model servers ────────────┘
 //! ```
 
 mod answer;

@@ -1,8 +1,6 @@
-//! What a door asks of the process path, whatever wire it speaks: prompt, sampling, and how the
-//! caches may be used.
+//! An inference request in API-independent form: the prompt, the sampling parameters and the cache options.
 //!
-//! Knows nothing of HTTP, JSON or the shapes of any door; ranges are checked by the doors, meaning
-//! is decided here once for all of them.
+//! Each API checks the ranges of its own fields; their meaning is defined here, once for all APIs.
 
 use crate::backend::ChatMessage;
 

@@ -1,8 +1,7 @@
-//! The response cache: whole answers as entries of the class that may vanish at any time.
+//! The response cache: complete responses, stored as evictable (`cached`) entries.
 //!
-//! An answer is stored under its request's canonical key inside the caller's effective domain, so two
-//! services, two salts or two purge generations can never read each other's. What cannot be read, or
-//! not understood, is a miss.
+//! A response is stored under its request's canonical key in the caller's effective domain, so it is never shared across
+//! services, salts or purge generations. An entry that cannot be read or decoded is a miss.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,7 @@
-//! What the process path counts: requests, hits, tokens, latencies, throughput.
+//! Inference statistics: requests, hits, tokens, latencies and throughput.
 //!
-//! One set of figures, seen under several names (`/stats`, `/metrics`, the demo's table); rendering
-//! is the doors' business. `now` is an argument. Memory is fixed: counters, four histograms of two
-//! significant digits, and one number for each second of the throughput window.
+//! `/stats`, `/metrics` and the demo's table all render these same values. `now` is an argument. Memory use is fixed: counters,
+//! four histograms with two significant digits, and one number for each second of the throughput window.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,8 +1,8 @@
-//! What the process path needs of the cache: domains, blocks, entries.
+//! The pipeline's interface to the cache: domains, blocks and entries.
 //!
-//! A port, so that the path can be tested against a store that is slow, full or in doubt on demand;
-//! the one real implementation is the cluster's handle. Any failure is [`CacheUnavailable`]: the path treats it
-//! as a miss, because both blocks and cached responses can always be computed again.
+//! It is a trait so that tests can substitute a store that is slow, full or failing; the only real implementation is the cluster
+//! handle. Every failure is [`CacheUnavailable`], which the pipeline treats as a miss, because blocks and responses can be
+//! recomputed.
 
 use std::time::Duration;
 

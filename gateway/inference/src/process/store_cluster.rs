@@ -1,4 +1,4 @@
-//! The cluster's handle as the process path's store. Translation only; it decides nothing.
+//! Implements the pipeline's store interface on the cluster handle.
 
 use std::time::Duration;
 

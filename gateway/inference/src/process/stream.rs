@@ -1,7 +1,7 @@
-//! One request's view of its answer: pieces of text, then the whole with how it came about.
+//! One request's response stream: pieces of text, then the complete response with its cache outcome.
 //!
-//! Here a request's own deadline is kept and its figures are counted, once, whichever way its answer
-//! came. Dropping the stream is going away.
+//! The stream enforces the request's own deadline and records its statistics exactly once, wherever the response came from.
+//! Dropping the stream cancels the request.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The whole path over a model that can be held and a store that can fail: what is reused, shared,
-//! stopped, refused and counted.
+//! Tests of the whole pipeline with a model that can be paused and a store that can fail: reuse, coalescing, cancellation,
+//! rejection and statistics.
 
 mod fake;
 mod quota;

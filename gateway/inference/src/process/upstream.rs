@@ -1,6 +1,8 @@
-//! A flight whose answer others compute: the response entry once more, a slot, the model's servers, and the answer kept.
+//! Computes one flight on external model servers: rechecks the response cache, acquires a slot, calls the servers, and caches the
+//! response.
 //!
-//! As in [`super::compute`], the task belongs to everybody who waits and ends when nobody does. Blocks are the servers' business.
+//! As in [`super::compute`], the task is shared by all waiting requests and ends when none is left. The servers manage their own
+//! K/V blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,6 +1,6 @@
-//! The shapes of the cache routes' answers, and how the node's figures fill them.
+//! The response bodies of the cache routes, built from the node's statistics.
 //!
-//! Top-level names are the documented ones; nested details are ours. Nothing is counted here.
+//! The top-level names are those that the original system documents; the nested details are UltraKV's.
 
 use serde::Serialize;
 use ultrakv_cluster::{Check, PurgeReport};

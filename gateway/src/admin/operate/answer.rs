@@ -1,4 +1,4 @@
-//! The shapes of the cluster routes' answers. They are the cluster's own reports, described for OpenAPI.
+//! The response bodies of the cluster routes: the cluster's own reports, with OpenAPI schemas.
 
 use serde::Serialize;
 use ultrakv_cluster::{JobReport, JoinReport, LayoutReport, NodeLayout};

@@ -1,4 +1,4 @@
-//! What operators send: ids in paths, options in bodies. Unknown fields are refused, as everywhere.
+//! The path parameters and request bodies of the cluster routes. Unknown fields are rejected.
 
 use std::num::NonZeroU64;
 

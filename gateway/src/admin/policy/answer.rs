@@ -1,4 +1,4 @@
-//! The shapes of what is told of policies. Numbers keep the names that the policies give them. Nothing is computed here.
+//! The response bodies of the policy routes. Statistics keep the names that the policies give them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The shapes of what operators change of a cache in use, and of what they are told of it.
+//! The request and response bodies of the tuning routes.
 
 use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;

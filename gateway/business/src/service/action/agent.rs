@@ -1,4 +1,4 @@
-//! `agents`: who there is and what each can do. `agent`: has one of them do something, at once.
+//! The actions `agents` (lists the agents and their capabilities) and `agent` (runs one capability synchronously).
 
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -1,7 +1,7 @@
-//! `analyze`, `similarity`, `quality`: what a text is made of, how much two resemble each other, how well one reads.
+//! The text analysis actions: `analyze` (statistics and redundancy), `similarity`, `compare` and `quality`.
 //!
-//! The arithmetic is the room `services`'; here are its threads, and the cache before it: an equal question is answered from the
-//! cluster's entries by every node. What the cache does not say in time is computed.
+//! The algorithms are in the `services` crate. This module runs them on blocking threads and caches the results as cluster
+//! entries, so any node can serve a repeated request. If the cache does not respond in time, the result is computed.
 
 use std::sync::LazyLock;
 

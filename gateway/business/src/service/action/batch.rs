@@ -1,4 +1,4 @@
-//! `batch`: asks the service itself for many things at once, each as it would be asked alone.
+//! The `batch` action: sends several requests to the service itself, each handled as if it had been sent alone.
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};

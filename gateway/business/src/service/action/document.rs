@@ -1,6 +1,6 @@
-//! `document`: has the model write a document, as a task, or at once with `wait`.
+//! The `document` action: generates a document with the model, as a task or, with `wait`, synchronously.
 //!
-//! The service's `system` text comes first in every prompt. What `about` says is shown with the task wherever it is listed.
+//! Every prompt starts with the service's `system` text. The `about` value is shown with the task in listings.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;

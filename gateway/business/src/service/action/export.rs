@@ -1,4 +1,4 @@
-//! `export`: has a document written as a file, as a task. `validate`: says how good a document is, at once.
+//! The actions `export` (converts a document to a file, as a task) and `validate` (scores a document's quality synchronously).
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! `forward`: asks another HTTP service, through the cache, and hands its answer on as it is.
+//! The `forward` action: proxies a request to an external HTTP service through the cache.
 //!
-//! The profile names a target of the node's settings and a path there. Fields that the path names are written into it, each as one
-//! segment that cannot end it; the others go on as the query, or as a JSON body where the route has one.
+//! The profile names a configured target and a path on it. Fields named in the path are substituted into it, each confined to one
+//! segment. The remaining fields are sent as the query string, or as a JSON body if the route has one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

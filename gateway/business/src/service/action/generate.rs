@@ -1,7 +1,7 @@
-//! `generate`: has the model answer, through the cache.
+//! The `generate` action: generates text with the model, through the cache.
 //!
-//! The service's `system` text comes first and the route's `prompt` after it, so that requests that differ share the keys and values of
-//! what they have in common. Every answer is cached for the service, as `process` promises.
+//! The service's `system` text precedes the route's `prompt`, so that different requests share the K/V blocks of their common
+//! prefix. As with `process`, every response is cached for the service.
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;

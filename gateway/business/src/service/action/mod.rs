@@ -1,7 +1,7 @@
-//! What does the work of a route. An action knows no path, no field and no shape of an answer: the profile tells it what to do in its
-//! own parameters, and makes the answer out of what it says.
+//! Actions: the handlers behind profile routes.
 //!
-//! A new action is a file here and a line in [`find`].
+//! An action is independent of a route's path, fields and response shape. The profile maps the request to the action's
+//! parameters, and builds the response from its result. To add an action, add a file here and register it in [`find`].
 
 mod agent;
 mod analyze;

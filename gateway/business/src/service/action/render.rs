@@ -1,4 +1,4 @@
-//! `render`: makes a file of a document, at once. What takes longer than a request may is a task.
+//! The `render` action: converts a document to a file synchronously. Work that may exceed the request timeout belongs in a task.
 
 use axum::http::StatusCode;
 use futures::FutureExt;

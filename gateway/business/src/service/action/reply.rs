@@ -1,6 +1,7 @@
-//! `reply`: does nothing, so that the answer is what the profile says, out of the request, of what was found and of the data
-//! that the profile gives it. `not_built`: says that
-//! a documented route is not there yet.
+//! The actions `reply` and `not_built`.
+//!
+//! `reply` does no work: the profile builds the response from the request, the stored value that was found, and its own data.
+//! `not_built` reports that a documented route is not implemented yet.
 
 use axum::http::StatusCode;
 use futures::FutureExt;

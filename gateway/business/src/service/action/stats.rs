@@ -1,4 +1,4 @@
-//! `figures` and `clear`: what a service's cache has done so far, and beginning afresh.
+//! The actions `figures` (a service's cache statistics) and `clear` (empties its cache).
 
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -1,7 +1,7 @@
-//! What the Integration System does with the other services: tells of them, looks whether they work, and asks them for others.
+//! The Integration System's actions: list the other services, check their health, and forward requests to them.
 //!
-//! A system is a service of this node that has a profile. It works when its node does and its own actor answers: each service fails
-//! for itself.
+//! A *system* is a service of this node that has a profile. It is healthy if the node is ready and its own actor responds, so
+//! services fail independently.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

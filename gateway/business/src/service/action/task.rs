@@ -1,4 +1,5 @@
-//! `task`: the tasks of the caller's service: one, a page of them, their files, what they came to; ending one; whether new ones begin.
+//! The `task` action: reads, lists, cancels and deletes a service's tasks, serves their files and totals, and controls whether
+//! new tasks start.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! Tasks, files and times as answers tell them, whichever service asks. Profiles pick from it what their shapes name.
+//! The JSON views of tasks, files and timestamps that all services share. Each profile selects the fields for its responses.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};

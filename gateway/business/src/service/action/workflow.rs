@@ -1,4 +1,4 @@
-//! `workflow`: keeps workflows, runs them, and tells how far a run is, step by step.
+//! The `workflow` action: stores workflows, runs them, and reports the progress of each step.
 
 use std::collections::BTreeSet;
 

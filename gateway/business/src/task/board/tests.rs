@@ -1,4 +1,4 @@
-//! Responsible for what holds of claims, at explicit times: one at a time, never two, never none for ever.
+//! Tests of claims, with explicit times: a task never has two claims, and never stays unclaimed for ever.
 
 use proptest::prelude::*;
 use ultrakv_actors::BootId;

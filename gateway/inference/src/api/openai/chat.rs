@@ -1,4 +1,4 @@
-//! `POST /v1/chat/completions`: a conversation in, the assistant's next message out.
+//! `POST /v1/chat/completions`: generates the assistant's next message in a conversation.
 
 use axum::Json;
 use axum::extract::State;

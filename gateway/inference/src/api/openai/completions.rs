@@ -1,4 +1,4 @@
-//! `POST /v1/completions`: a text or tokens in, their continuation out.
+//! `POST /v1/completions`: continues a prompt given as text or token ids.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! What every answer and every chunk of it repeats: id, time, model, fingerprint.
+//! The fields that every response and every chunk repeat: id, creation time, model and fingerprint.
 
 use axum::response::sse::Event;
 use serde_json::{Value, json};

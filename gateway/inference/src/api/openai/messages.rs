@@ -1,7 +1,7 @@
-//! The conversation of a chat request: roles, names, text.
+//! Parses the messages of a chat request: roles, names and text.
 //!
-//! Only text is taken: a part of another kind, a tool call or an unknown field is refused by its
-//! place, because a model that cannot see an image must not pretend to have looked at it.
+//! Only text is accepted. Other content parts, tool calls and unknown fields are rejected with their position, because a model
+//! that cannot see an image must not appear to have used it.
 
 use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;

@@ -1,9 +1,8 @@
-//! The `OpenAI` protocol over the process path: models, chat completions, completions.
+//! The `OpenAI`-compatible API: models, chat completions and completions.
 //!
-//! One model is served under one name. Parameters are honoured or refused, never ignored; see
-//! `parameters`. Answers are cached only where the request makes them reproducible: at temperature
-//! 0, or with a seed. Errors leave as the protocol's error object (the edge of the server sees to
-//! that). `usage.prompt_tokens_details.cached_tokens` says how much of the prompt was not computed.
+//! One model is served under one name. Parameters are honoured or rejected, never ignored; see `parameters`. Responses are cached
+//! only if they are reproducible: at temperature 0, or with a seed. The server's outermost middleware converts errors to the
+//! protocol's error object. `usage.prompt_tokens_details.cached_tokens` counts the prompt tokens that were not computed.
 //!
 //! # Source
 //! `OpenAI` API reference, "Chat completions", "Completions", "Models"; vLLM's `cache_salt`.

@@ -1,8 +1,7 @@
-//! The parameters that both completion routes take, each with one of three fates: honoured, accepted
-//! at the value that means "nothing special", or refused. Never ignored.
+//! The parameters of both completion routes. Each is honoured, accepted only at its neutral value, or rejected; none is ignored.
 //!
-//! The table of accepted no-ops is the whole list of what clients send by habit; every other name is
-//! refused with the nearest one we know. Knows no prompt and no answer.
+//! The table of neutral values covers the parameters that clients send by default. Any other name is rejected, with the closest
+//! known name as a suggestion.
 
 use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;

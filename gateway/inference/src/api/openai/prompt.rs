@@ -1,4 +1,4 @@
-//! The prompt of a completion request: a text, token ids, or a list with exactly one of them.
+//! Parses the prompt of a completion request: a string, token ids, or a list with exactly one of those.
 
 use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;

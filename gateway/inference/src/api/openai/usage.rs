@@ -1,4 +1,4 @@
-//! What an answer cost, in the protocol's words.
+//! The `usage` object: a response's token counts.
 
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -1,5 +1,5 @@
-//! The documented answer of `process`: one object that holds the fields of all three shapes that the
-//! original system documents, each with the meaning it had there, and ours under `metadata`.
+//! The response body of `process`. It combines the fields of the three shapes that the original system documents, with their
+//! original meanings, and adds UltraKV's own under `metadata`.
 
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -1,5 +1,4 @@
-//! `POST /api/v1/kv-cache/process/batch`: many texts in, their continuations out, in order. It knows the shapes and nothing of how
-//! answers are made.
+//! `POST /api/v1/kv-cache/process/batch`: generates text for several prompts and returns the results in order.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};

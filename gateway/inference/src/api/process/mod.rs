@@ -1,8 +1,6 @@
-//! `POST /api/v1/kv-cache/process`: text in, continuation out, in the documented shapes, whole or as
-//! server-sent events.
+//! `POST /api/v1/kv-cache/process`: generates text from a prompt, as one JSON response or as server-sent events.
 //!
-//! Every answer of this door is cached, whatever its sampling: the documented promise. It knows the
-//! shapes and nothing of how an answer is made.
+//! As the original system documents, this route caches every response, whatever its sampling parameters.
 
 mod answer;
 mod batch;

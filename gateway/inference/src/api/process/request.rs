@@ -1,7 +1,7 @@
-//! The documented request of `process`, read into the path's own terms.
+//! Parses and validates the request body of `process`.
 //!
-//! Fields and ranges are those that the original system documents, plus `top_p`, `seed`, `stop`,
-//! `stream`, `cache_salt` and what is said of keeping blocks (`pin`, `ttl_ms`, `next_use_ms`). Anything else is refused by name.
+//! The fields and ranges are those that the original system documents, plus `top_p`, `seed`, `stop`, `stream`, `cache_salt` and
+//! the block retention options (`pin`, `ttl_ms`, `next_use_ms`). An unknown field is rejected by name.
 
 use serde::Deserialize;
 use serde_json::Value;

@@ -1,8 +1,8 @@
-//! Which server answers a prompt best: the one that was last given the longest beginning of it.
+//! Prefix-aware routing: picks the model server that last received the longest prefix of a prompt.
 //!
-//! A server keeps the keys and values of what it has read, so a prompt is cheapest where its beginning was. Prompts are remembered
-//! as digests of their beginnings, each a step longer than the one before. Where none is known, a fixed choice by the first step
-//! sends equal beginnings to the same server from every node, without a word between them. Pure: it is told how servers are.
+//! A server caches the K/V of the prompts that it has processed, so a prompt is cheapest where its prefix is. Prompts are
+//! remembered as digests of their prefixes, in steps of a fixed length. If no prefix is known, a hash of the first step picks the
+//! server, so all nodes route equal prefixes alike without coordination. No I/O: the servers' status is an argument.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,9 +1,9 @@
-//! Servers that answer in the model's place: anything that speaks `OpenAI`'s protocol, one or several with the same model.
+//! A backend over one or more external `OpenAI`-compatible servers that serve the same model.
 //!
-//! A prompt goes to the server that has read the longest beginning of it. When that one is away, fails or breaks off before it
-//! has said anything, the next one is asked, and all of them again after a pause. Once text has been handed out, another server
-//! may go on only where equal requests have equal answers, and only while it says the same. Text, and what it cost, are the
-//! server's own. This module knows no cache and no door.
+//! A prompt goes to the server that has seen its longest prefix. If that server is down, or fails before it has produced text,
+//! the next one is tried, and after a pause all of them again. Once text has been streamed to the caller, another server may take
+//! over only if the request is deterministic, and only while its output matches that text. The text and token counts are the
+//! server's own.
 
 mod affinity;
 #[cfg(test)]

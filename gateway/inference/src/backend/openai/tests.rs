@@ -1,4 +1,4 @@
-//! Servers that answer, are away, refuse and break off, behind one model.
+//! Tests of the external backend with model servers that respond, are down, reject requests or disconnect.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

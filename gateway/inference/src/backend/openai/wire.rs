@@ -1,6 +1,6 @@
-//! `OpenAI`'s protocol as a client sees it: a request as JSON, an answer as chunks or as a whole. Pure.
+//! The client side of the `OpenAI` protocol: encodes requests and decodes streamed or complete responses. No I/O.
 //!
-//! What a server leaves out is nothing; what it says besides is passed over. Servers differ in both.
+//! Servers differ in which fields they send, so missing fields count as empty and unknown fields are ignored.
 //!
 //! # Source
 //! `OpenAI` API reference, "Completions" and "Chat completions"; vLLM's `cache_salt`.

@@ -1,4 +1,4 @@
-//! A model of four-token blocks that stops wherever a test wants, and a store that fails on demand.
+//! Test doubles: a model with four-token blocks that pauses where a test asks, and a store that fails on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

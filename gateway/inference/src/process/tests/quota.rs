@@ -1,4 +1,4 @@
-//! What is taken out of a caller's quota of tokens, and what happens when nothing is left.
+//! Tests of token quotas: what a caller is charged, and what happens when the quota is used up.
 
 use std::net::SocketAddr;
 
