@@ -236,7 +236,8 @@ class UltraAdaptiveKVCacheEngine:
     def _not_built(what: str) -> NoReturn:
         raise NotBuiltError(
             "not_built", f"the cache cannot be saved yet; {what}",
-            "it lives in memory; in a cluster of three nodes it survives the loss of any one")
+            "it lives in memory; with three nodes, entries survive the loss of any one, "
+            "but cached blocks do only if cluster.block_copies is 2 or more (the default is 1)")
 
     def _ask(self, method: str, path: str, body: object = None, *, unwell: int | None = None) -> Any:
         """The parsed answer; of failures only that with the status ``unwell``."""
