@@ -23,7 +23,14 @@ routes:
   - route: POST /analyze
     summary: {en: Computes a text's statistics and redundancy., es: Cuenta las partes de un texto y mide cuánto se repite.}
     body:
-      content: {required: true, minLength: 1, maxLength: 50000, example: Más vale tarde que nunca. Más vale tarde que nunca.}
+      content:
+        required: true
+        minLength: 1
+        maxLength: 50000
+        description:
+          en: "At least 10 characters, not counting leading and trailing whitespace. A shorter text fails with `text_too_short`, an empty one with `field_invalid`."
+          es: "Al menos 10 caracteres, sin contar los espacios iniciales y finales. Un texto más corto falla con `text_too_short`; uno vacío, con `field_invalid`."
+        example: Más vale tarde que nunca. Más vale tarde que nunca.
       threshold: {type: number, minimum: 0, maximum: 1, default: 0.8}
     action: analyze
     with: {text: "{{ request.content }}", threshold: "{{ request.threshold }}"}
