@@ -1,9 +1,9 @@
-# A cluster of 3 nodes, with their doors on this machine only. See docs/operations.md, "A cluster under Docker".
+# A cluster of 3 nodes, with ports published on loopback only. See docs/operations.md, "A cluster under Docker".
 #
 #   docker compose -f docker/compose-3.yaml up -d --build        (or docker-compose)
 #
 # ULTRAKV_TOKENS names the token file on the host; the user 10001 must be able to read it. node-1 founds the cluster once more than
-# half of the others have said that they are in none. Should its volume be lost, it joins them again.
+# half of the others report that they belong to no cluster. If its volume is lost, it rejoins them.
 services:
   certs:
     extends:

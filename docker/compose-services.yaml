@@ -1,12 +1,12 @@
-# The six business services, each in a container of its own name, so that `docker compose logs bul` tells of BUL. They are six nodes of
-# one cluster: each finds what the others have cached. Their doors are on this machine only. See docs/operations.md, "The business
+# The six business services, each in a container named after it, so that `docker compose logs bul` shows BUL's log. They are six
+# nodes of one cluster and share its cache. Ports are published on loopback only. See docs/operations.md, "The business
 # services under Docker".
 #
-#   docker/setup      makes tokens where there are none, starts everything and waits until it is healthy
-#   docker/health     asks all six doors
+#   docker/setup      creates tokens if there are none, starts everything and waits until it is healthy
+#   docker/health     checks the health of all six services
 #
 # ULTRAKV_TOKENS names the token file on the host; the user 10001 must be able to read it. integration-system founds the cluster
-# once bul answers that it is in none, and joins bul's when its own volume was lost; so the first start needs both.
+# once bul reports that it belongs to no cluster, so the first start needs both. If its volume is lost, it joins bul's cluster.
 services:
   certs:
     extends:

@@ -1,4 +1,4 @@
-# One node, with its doors on this machine only. See docs/operations.md, "Docker".
+# One node, with ports published on loopback only. See docs/operations.md, "Docker".
 #
 #   docker compose -f docker/compose.yaml up -d --build        (or docker-compose)
 #
