@@ -212,7 +212,9 @@ impl ProcessStream {
 
     fn count_answer(&mut self, outcome: &ProcessOutcome) {
         self.source = Source::Ended;
+        // The target is documented for use in `log.level`, so it does not follow the module path.
         tracing::debug!(
+            target: "ultrakv_gateway::process",
             service = self.service,
             cache = outcome.cache.name(),
             reused_tokens = outcome.reused_tokens,
