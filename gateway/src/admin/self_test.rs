@@ -1,7 +1,7 @@
 //! A bounded self-test that sends requests through the real inference pipeline.
 //!
 //! Each run uses its own salt in the caller's domain, so it starts cold and does not affect other cached responses. What it
-//! leaves behind is cached like any other data and is evicted first.
+//! leaves behind is cached like any other data.
 
 use std::time::Duration;
 
