@@ -1,17 +1,19 @@
-//! Tells others that tasks have ended: signed messages to configured targets and registered webhooks, sent again until they are taken or
-//! time is up.
+//! Webhooks: signed notifications of ended tasks, sent to configured targets and registered URLs, and retried until they are
+//! accepted or expire.
 //!
 //! ```text
-//!  a task ends ── its store ──▶ delivery: a task in a store of its own ──▶ courier ──▶ target
-//!                                                  ▲                          │ not taken
-//!                                                  └── saved, and put off ◀───┘
+//!  a task ends ── its store ──▶ delivery: a task in a separate store ──▶ delivery worker ──▶ target
+//!                                                  ▲                          │ not accepted
+//!                                                  └── saved and deferred ◀───┘
 //! ```
-//! Deliveries are tasks, so that they survive the death of the node that sends them, have bounds, and can be looked at. They have a store
-//! of their own, so that a receiver that is away takes no place from work, and a delivery has a place only while it is sent: whatever
-//! becomes of one service's receiver, those of the others are told in time. Messages to registered webhooks have a second store, so that no
-//! caller's receiver holds up the operator's. A delivery has the name of the task that it tells of, or one that follows from the names of the
-//! task and the webhook: an end that is told twice is one delivery, and a message that is sent twice is known by its name. It must never know
-//! what a task did.
+//!
+//! Deliveries are tasks, so they survive the loss of the sending node, are bounded, and can be inspected. They have a separate
+//! store, so that an unreachable receiver cannot use up the capacity for other tasks. A delivery uses capacity only while it is
+//! being sent, so one service's receiver cannot delay another's. Messages to registered webhooks have a second store, so that a
+//! caller's receiver cannot delay the operator's.
+//!
+//! A delivery's id is its task's id, or is derived from the ids of the task and the webhook. An end that is reported twice
+//! therefore creates one delivery, and a receiver can recognize a duplicate message by its id.
 
 pub mod admin;
 mod delivery;
@@ -36,7 +38,7 @@ use ultrakv_gateway_core::auth::Access;
 use ultrakv_gateway_core::outbound::Outbound;
 use utoipa::ToSchema;
 
-use self::delivery::{Courier, DELIVERY, Order, Recipient, Tried};
+use self::delivery::{DELIVERY, DeliveryOrder, DeliveryWorker, Recipient, RetryState};
 use self::registry::{Registered, Registry, TaskEvent};
 use crate::task::{
     Card, FileCard, LOOK_EVERY, Listener, NewTask, RUNNING_SERVICE_MAX, Status, TaskError, TaskId,
@@ -73,46 +75,46 @@ pub struct Webhooks {
     registry: Registry,
 }
 
-/// What became of the messages about one service's tasks.
+/// The delivery status of the webhook messages for one service's tasks.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct WebhookReport {
     /// The service.
     #[schema(example = "bul")]
     service: String,
-    /// The target that the settings have told.
+    /// The target that is configured in the settings.
     #[schema(example = "hooks")]
     target: Option<String>,
-    /// Webhooks that callers registered, the oldest first.
+    /// Webhooks registered by callers, oldest first.
     registered: Vec<RegisteredReport>,
-    /// Messages that wait or are being sent.
+    /// Messages that are queued or being sent.
     waiting: usize,
-    /// Messages that were taken.
+    /// Messages that the receiver accepted.
     delivered: u64,
-    /// Messages that were given up.
+    /// Messages whose delivery was abandoned.
     failed: u64,
-    /// The newest, the last one first.
+    /// The most recent deliveries, newest first.
     deliveries: Vec<DeliveryReport>,
 }
 
 /// A webhook that a caller registered.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 struct RegisteredReport {
-    /// Its name, by which it is removed.
+    /// The webhook's id, used to remove it.
     #[schema(example = "0198f7a0-0000-7000-8000-0000000000ab")]
     webhook_id: String,
-    /// Where messages are sent to, without what stands behind a `?`: that may be a secret of the caller's.
+    /// The destination URL without its query string, which may contain a secret.
     url: String,
-    /// Who asked for it.
+    /// The identity that registered it.
     #[schema(example = "token ci")]
     created_by: String,
-    /// Since when it is told.
+    /// When it was registered.
     created_at: String,
 }
 
-/// What became of one message.
+/// The delivery status of one message.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 struct DeliveryReport {
-    /// Its `webhook-id`: the task that it tells of, or a name of its own where a registered webhook is told.
+    /// The message's `webhook-id`: the task's id, or a separate id if the message is for a registered webhook.
     #[schema(example = "0198f7a0-0000-7000-8000-0000000000ab")]
     id: String,
     /// The registered webhook that it is for.
@@ -120,14 +122,14 @@ struct DeliveryReport {
     /// What happened to the task.
     #[schema(example = "task.completed")]
     event: String,
-    /// `queued` while it waits to be sent, also again; `running` while it is sent; `completed`, `failed`.
+    /// `queued` (also between retries), `running` while being sent, `completed` or `failed`.
     #[schema(example = "completed")]
     status: &'static str,
-    /// How often it was sent.
+    /// The number of delivery attempts.
     attempts: u32,
-    /// When it is sent again, as RFC 3339 writes it.
+    /// The time of the next attempt, in RFC 3339 format.
     next_attempt_at: Option<String>,
-    /// Why it was not taken the last time.
+    /// Why the last attempt failed.
     last_error: Option<String>,
 }
 
@@ -155,11 +157,11 @@ impl Webhooks {
         // Without the audit log: a node that stops waits until nobody has it any more.
         let access = access.clone().told(Audit::default());
         let doors = (outbound.clone(), access);
-        let courier: Arc<dyn Work> = Arc::new(Courier::new(doors, registry.clone(), around));
+        let worker: Arc<dyn Work> = Arc::new(DeliveryWorker::new(doors, registry.clone(), around));
         let plan = |store| TasksPlan {
             cluster: cluster.clone(),
             store,
-            works: vec![Arc::clone(&courier)],
+            works: vec![Arc::clone(&worker)],
             listener: None,
             entry_bytes_max: settings.cache.entry_bytes_max / ENTRIES_PART,
             // Each service has its own places, so that receivers that keep us waiting hold up no other's messages.
@@ -247,7 +249,7 @@ impl WebhookReport {
         let found = store.list(&self.service, &wanted, deadline).await?;
         for card in &found.cards {
             let saved = store.saved(&self.service, card, deadline).await?;
-            let tried = Tried::read(saved.as_deref());
+            let tried = RetryState::read(saved.as_deref());
             self.deliveries.push(DeliveryReport::new(card, &tried));
         }
         // Names are in the order of time.
@@ -270,7 +272,7 @@ impl From<&Registered> for RegisteredReport {
 }
 
 impl DeliveryReport {
-    fn new(card: &Card, tried: &Tried) -> Self {
+    fn new(card: &Card, tried: &RetryState) -> Self {
         let about = |name: &str| card.about.get(name).and_then(Value::as_str);
         let refused = tried.last_error.clone();
         let next_ms = tried.next_ms.filter(|_| card.status == Status::Queued);
@@ -328,7 +330,7 @@ impl Webhooks {
             Recipient::Target(_) => (&self.to_targets, None),
             Recipient::Webhook(id) => (&self.to_registered, Some(*id)),
         };
-        let order = Order {
+        let order = DeliveryOrder {
             to,
             body: body.to_owned(),
         };
@@ -344,7 +346,7 @@ impl Webhooks {
         };
         match store.create_as(service, id, new, deadline).await {
             Err(TaskError::Full) => {
-                tracing::error!(service, to = ?order.to, message = %id, "nobody is told of a task's end: too many messages wait");
+                tracing::error!(service, to = ?order.to, message = %id, "dropped a webhook message: the delivery queue is full");
                 metrics::counter!(LOST, "service" => service.to_owned()).increment(1);
                 Ok(())
             }

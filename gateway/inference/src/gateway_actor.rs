@@ -1,14 +1,15 @@
-//! The gateway's branch of the supervision tree, and the actor that decides who generates when.
+//! The gateway's branch of the supervision tree, and the actor that schedules generations.
 //!
 //! ```text
 //! GatewaySupervisor
 //! ├─ GatewayActor                    the queue for generation slots
 //! └─ ServiceSupervisor
-//!    └─ ServiceActor × service       the service's figures
+//!    └─ ServiceActor × service       the service's statistics
 //! ```
-//! The gateway actor owns the queue and nothing that a request in progress needs: killed under load,
-//! running generations finish, waiting ones are told `stopped`, and its next life serves whoever comes
-//! then. It never computes, so it always answers at once. It knows no prompt, no model and no protocol.
+//!
+//! The gateway actor owns the queue, but nothing that a running request needs. If it is killed under load, running generations
+//! finish, queued requests fail with `stopped`, and the restarted actor serves new ones. It does no heavy work, so it always
+//! responds promptly.
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use ultrakv_actors::ChildSpec;
@@ -54,26 +55,26 @@ impl ractor::Message for GatewayMessage {}
 #[derive(Debug)]
 pub(crate) struct GatewayActor;
 
-/// Its memory.
+/// The actor's state.
 #[derive(Debug)]
-pub(crate) struct Desk {
+pub(crate) struct QueueState {
     admission: Admission,
     queue: Queue<Waiter>,
 }
 
 impl Actor for GatewayActor {
     type Msg = GatewayMessage;
-    type State = Desk;
+    type State = QueueState;
     type Arguments = Admission;
 
     async fn pre_start(
         &self,
         myself: ActorRef<GatewayMessage>,
         admission: Admission,
-    ) -> Result<Desk, ActorProcessingErr> {
+    ) -> Result<QueueState, ActorProcessingErr> {
         // What arrives before we run waits in the mailbox.
         admission.opened_by(myself);
-        Ok(Desk {
+        Ok(QueueState {
             admission,
             queue: Queue::new(),
         })
@@ -83,26 +84,26 @@ impl Actor for GatewayActor {
         &self,
         _myself: ActorRef<GatewayMessage>,
         message: GatewayMessage,
-        desk: &mut Desk,
+        state: &mut QueueState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             GatewayMessage::Admit(ticket, waiter) => {
-                desk.admission.receive(&mut desk.queue, ticket, waiter);
+                state.admission.receive(&mut state.queue, ticket, waiter);
             }
             GatewayMessage::Recheck => {}
             #[cfg(test)]
             GatewayMessage::Panic => panic!("told to panic"),
         }
-        desk.admission.grant(&mut desk.queue);
+        state.admission.grant(&mut state.queue);
         Ok(())
     }
 
     async fn post_stop(
         &self,
         myself: ActorRef<GatewayMessage>,
-        desk: &mut Desk,
+        state: &mut QueueState,
     ) -> Result<(), ActorProcessingErr> {
-        desk.admission.closed(&myself);
+        state.admission.closed(&myself);
         Ok(())
     }
 }

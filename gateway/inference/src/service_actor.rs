@@ -1,9 +1,8 @@
-//! One configured service: its places and its figures.
+//! The per-service actor and its handle: a service's statistics and its concurrency limit.
 //!
-//! Its actor is told of every request of its service when that has ended, and answers what it has counted in
-//! this life; the node-wide figures, which survive it, are kept elsewhere. Places are taken at the handle, so that
-//! a service that is full says so at once, and one that is does not take another's. It knows nothing of prompts
-//! or protocols.
+//! The actor is notified of each finished request and reports its counts since it last started; the node-wide statistics are kept
+//! elsewhere and survive its restarts. Permits are taken at the handle, so a service at its limit rejects requests immediately
+//! and cannot use another service's capacity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,38 +22,38 @@ use crate::stats::ratio;
 /// How long a service's actor may take to answer. It only counts, so this is long, even where the machine is busy.
 const STATS_WITHIN: Duration = Duration::from_secs(5);
 
-/// What one service asked for and got, since its actor started.
+/// One service's request statistics since its actor started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ServiceStats {
-    /// Requests that ended.
+    /// Finished inference requests.
     pub requests: u64,
-    /// Of these, answered by a whole cached answer.
+    /// Of these, served from the response cache.
     pub response_hits: u64,
-    /// Of these, continued from a cached prefix.
+    /// Of these, served with a cached prefix.
     pub prefix_hits: u64,
-    /// Of these, without an answer.
+    /// Of these, failed.
     pub errors: u64,
     /// Prompt tokens that did not have to be computed.
     pub tokens_reused: u64,
-    /// Prompt tokens that had to be.
+    /// Prompt tokens that were computed.
     pub tokens_computed: u64,
     /// Tokens generated for this service.
     pub tokens_generated: u64,
-    /// Requests to the routes of the service's own profile that ended.
+    /// Finished requests to the routes of the service's profile.
     pub asked: u64,
-    /// Of these, refused, because they were wrong or the service was busy.
+    /// Of these, rejected because they were invalid or the service was busy.
     pub refused: u64,
-    /// Of these, failed by a fault of the server.
+    /// Of these, failed with a server error.
     pub failed: u64,
-    /// How long they took together, in microseconds.
+    /// Their total duration, in microseconds.
     pub asked_us: u64,
-    /// Good answers by route.
+    /// Successful responses by route.
     pub routes: BTreeMap<&'static str, u64>,
 }
 
-/// How one request ended, for its service's figures.
+/// How one request ended, for its service's statistics.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Ended {
+pub(crate) enum RequestOutcome {
     /// With an answer.
     Answered {
         cache: CacheUse,
@@ -81,7 +80,7 @@ pub struct Visit {
 #[derive(Debug)]
 pub(crate) enum ServiceMessage {
     /// A request ended.
-    Ended(Ended),
+    Ended(RequestOutcome),
     /// A request to the service's own routes ended.
     Visited(Visit),
     /// Somebody wants the figures.
@@ -94,12 +93,12 @@ impl ractor::Message for ServiceMessage {}
 #[derive(Debug, Clone, Default)]
 pub struct Services {
     actors: Arc<ArcSwap<BTreeMap<String, ActorRef<ServiceMessage>>>>,
-    terms: Arc<BTreeMap<String, ServiceTerms>>,
+    terms: Arc<BTreeMap<String, ServiceLimits>>,
 }
 
-/// What the settings say about one service.
+/// The configured limits of one service.
 #[derive(Debug)]
-struct ServiceTerms {
+struct ServiceLimits {
     /// Places for requests to its own routes.
     free: Arc<Semaphore>,
     places_max: usize,
@@ -117,7 +116,7 @@ impl Services {
             let max = max.unwrap_or(settings.limits.requests_concurrent_max);
             let places_max = usize::try_from(max).unwrap_or(usize::MAX);
             let places_max = places_max.min(Semaphore::MAX_PERMITS);
-            let terms = ServiceTerms {
+            let terms = ServiceLimits {
                 free: Arc::new(Semaphore::new(places_max)),
                 places_max,
                 response_ttl: service
@@ -155,7 +154,7 @@ impl Services {
         };
         let place = Arc::clone(&terms.free).try_acquire_owned();
         let (admitted, places_free) = (place.is_ok(), terms.free.available_permits());
-        tracing::debug!(target: ROUTE, service, admitted, places_free, "a service is asked");
+        tracing::debug!(target: ROUTE, service, admitted, places_free, "service request received");
         place.map(Some).map_err(|_full| terms.places_max)
     }
 
@@ -176,7 +175,7 @@ impl Services {
 
     /// Tells a service how one of its requests ended. Between two lives of its actor the figure is
     /// lost, as all figures of a life are with it.
-    pub(crate) fn ended(&self, service: &str, ended: Ended) {
+    pub(crate) fn ended(&self, service: &str, ended: RequestOutcome) {
         if let Some(actor) = self.actors.load().get(service) {
             let _dead = actor.cast(ServiceMessage::Ended(ended));
         }
@@ -219,11 +218,11 @@ impl ServiceStats {
         }
     }
 
-    fn add(&mut self, ended: Ended) {
+    fn add(&mut self, ended: RequestOutcome) {
         self.requests += 1;
         match ended {
-            Ended::Failed => self.errors += 1,
-            Ended::Answered {
+            RequestOutcome::Failed => self.errors += 1,
+            RequestOutcome::Answered {
                 cache,
                 reused,
                 computed,

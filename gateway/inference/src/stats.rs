@@ -1,7 +1,6 @@
-//! The node's figures at one moment, gathered once for whoever shows them: `/stats`, `/health`, `/metrics`, the summary.
+//! A snapshot of the node's statistics, gathered once for `/stats`, `/health`, `/metrics` or the summary line.
 //!
-//! One set of figures under several names: a documented name is a view of these, never a count of its own. This file adds up; it
-//! knows nothing of JSON or Prometheus.
+//! All of those are views of this snapshot and never count anything themselves, so they cannot disagree.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,8 +89,8 @@ impl Figures {
             ok: shards.is_some(),
             entries_only: false,
             detail: match &shards {
-                Some(shards) => format!("{} shards answer", shards.len()),
-                None => "the shards did not answer in time".to_owned(),
+                Some(shards) => format!("{} shards respond", shards.len()),
+                None => "the shards did not respond in time".to_owned(),
             },
         });
         let draining = sources.draining.is_cancelled();
@@ -102,7 +101,7 @@ impl Figures {
             detail: if draining {
                 "the node is stopping"
             } else {
-                "the doors are open"
+                "the listeners are open"
             }
             .to_owned(),
         });

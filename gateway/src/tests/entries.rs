@@ -1,14 +1,14 @@
-//! `/v1/kv/entries/{key}`, as its users see it.
+//! Tests of `/v1/kv/entries/{key}`.
 
 use reqwest::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::fixture::{Served, serve};
+use super::fixture::{Fixture, serve};
 
 const ENTRY: &str = "/v1/kv/entries/tasks%2F7";
 
 async fn put(
-    served: &Served,
+    served: &Fixture,
     query: &str,
     condition: Option<(&str, &str)>,
     value: &str,

@@ -1,6 +1,7 @@
-//! A request against what its route takes: every refusal names the field and says what would be right, in the caller's language.
+//! Request validation against a route's field definitions. Every error names the field and its valid values, in the caller's
+//! language.
 //!
-//! What passes is complete: defaults are filled in, and what was not given is `null`.
+//! A validated request is complete: defaults are filled in, and omitted fields are `null`.
 
 use axum::http::StatusCode;
 use serde_json::{Map, Number, Value};
@@ -11,9 +12,9 @@ use ultrakv_services::analysis::Tongue;
 /// Most characters of a parameter in a path.
 pub(super) const PARAMETER_CHARS_MAX: usize = 255;
 
-/// A request as it was sent.
+/// A request before validation.
 #[derive(Debug, Clone)]
-pub(super) struct Sent {
+pub(super) struct RawRequest {
     /// The parameters of its path.
     pub(super) path: Vec<(String, String)>,
     /// What stood behind the `?`.
@@ -32,7 +33,7 @@ impl Checker {
     ///
     /// # Errors
     /// 400 naming the first field that is missing, wrong or unknown.
-    pub(super) fn check(&self, route: &Route, sent: Sent) -> Result<Value, Problem> {
+    pub(super) fn check(&self, route: &Route, sent: RawRequest) -> Result<Value, Problem> {
         let mut request = Map::new();
         let mut asked: Map<String, Value> = Map::new();
         for (name, text) in sent.query {
@@ -76,7 +77,7 @@ impl Checker {
             (Value::Object(body), None) if body.is_empty() => body,
             (_, None) => {
                 let said = self.say("this route takes no body", "esta ruta no recibe cuerpo");
-                let hint = self.say("send none", "no envíe ninguno");
+                let hint = self.say("send the request without a body", "no envíe ninguno");
                 return Err(Problem::bad_request("body_unexpected", said).hint(hint));
             }
             (_, Some(_)) => {
@@ -111,7 +112,7 @@ impl Checker {
             };
             if !is_same {
                 let said = self.say(
-                    "is not what the path says",
+                    "does not match the value in the path",
                     "no es lo que dice la ruta de la petición",
                 );
                 return Err(self.wrong(name, said));
@@ -193,8 +194,8 @@ impl Checker {
             return Err(self.wrong(place, said));
         }
         if field.not_built.iter().any(|choice| choice == text) {
-            let said = self.say("is not built yet", "todavía no existe");
-            let hint = self.say("choose another", "elija otro");
+            let said = self.say("is not implemented yet", "todavía no existe");
+            let hint = self.say("choose another value", "elija otro");
             let detail = format!("`{place}`: `{text}` {said}");
             return Err(
                 Problem::new(StatusCode::NOT_IMPLEMENTED, "not_built", detail)
@@ -275,7 +276,7 @@ impl Checker {
 
     fn wrong(&self, place: &str, said: String) -> Problem {
         let hint = self.say(
-            "/docs shows what this route takes",
+            "see /docs for the fields of this route",
             "/docs muestra lo que recibe esta ruta",
         );
         Problem::bad_request("field_invalid", format!("`{place}` {said}"))

@@ -1,4 +1,4 @@
-//! A service's door described as OpenAPI 3.1, made from the very list that is served and the very fields that are checked.
+//! The OpenAPI 3.1 document of a service, generated from the routes that are served and the fields that are validated.
 
 use serde_json::{Map, Value, json};
 use ultrakv_config::{Field, FieldKind, Fields, Route, Words};
@@ -8,32 +8,32 @@ use ultrakv_gateway_inference::api::request_head::EVENT_STREAM;
 use ultrakv_services::analysis::Tongue;
 use ultrakv_services::export::Format;
 
-use super::action::Form;
+use super::action::ReplyKind;
 use super::check::PARAMETER_CHARS_MAX;
 use super::language::said;
 use super::prepare::HEALTH;
-use super::{Served, Service};
+use super::{Endpoint, Service};
 
 /// Failures that any route may answer with, and when.
 const FAILURES: [(&str, &str, &str); 14] = [
     (
         "400",
-        "The request is wrong; `code` says how and `param` where.",
+        "The request is invalid; `code` gives the reason and `param` the field.",
         "La petición es incorrecta; `code` dice cómo y `param` dónde.",
     ),
     (
         "401",
-        "The door asks for a token that it knows.",
-        "La puerta pide un token que conozca.",
+        "A valid token is required.",
+        "Se requiere un token válido.",
     ),
     (
         "403",
-        "The caller may not do this here.",
+        "The caller lacks permission for this operation.",
         "Quien llama no puede hacer esto aquí.",
     ),
     (
         "404",
-        "There is no such thing; `code` says what is missing.",
+        "The resource does not exist; `code` says which.",
         "No existe; `code` dice qué falta.",
     ),
     (
@@ -43,60 +43,60 @@ const FAILURES: [(&str, &str, &str); 14] = [
     ),
     (
         "409",
-        "It cannot be done as things are; `code` says why.",
+        "The request conflicts with the current state; `code` gives the reason.",
         "No se puede hacer tal como están las cosas; `code` dice por qué.",
     ),
     (
         "413",
-        "The request is larger than the service takes.",
+        "The request exceeds the service's size limit.",
         "La petición es más grande de lo que el servicio admite.",
     ),
     (
         "415",
-        "The body is no JSON, or compressed.",
+        "The body is not JSON, or is compressed.",
         "El cuerpo no es JSON, o está comprimido.",
     ),
     (
         "421",
-        "The request names a host that is not this machine, and the door asks for no token.",
-        "La petición nombra un servidor que no es esta máquina, y la puerta no pide token.",
+        "The listener has no authentication, and the request's host is not a loopback name.",
+        "La petición nombra un servidor que no es esta máquina, y el puerto no tiene autenticación.",
     ),
     (
         "429",
-        "As much is in progress as may be; come back after `Retry-After`.",
+        "Too many requests; retry after the time in `Retry-After`.",
         "Hay tantas peticiones en curso como puede haber; vuelva tras `Retry-After`.",
     ),
     (
         "500",
-        "A fault of the server; the log has the cause under the request's id.",
+        "Internal server error; the log has the cause under the request id.",
         "Un fallo del servidor; la causa está en el registro con el id de la petición.",
     ),
     (
         "503",
-        "A part of the node is down or stopping; come back after `Retry-After`.",
+        "Part of the node is down or stopping; retry after the time in `Retry-After`.",
         "Una parte del nodo está caída o parando; vuelva tras `Retry-After`.",
     ),
     (
         "504",
-        "The deadline passed before the answer was ready: the door's, or the seconds that the request gave in `x-request-timeout`.",
-        "El plazo venció antes de que la respuesta estuviera lista: el de la puerta, o los segundos que la petición dio en `x-request-timeout`.",
+        "The listener's timeout, or the seconds in `x-request-timeout`, expired before the response was ready.",
+        "El plazo venció antes de que la respuesta estuviera lista: el del puerto, o los segundos que la petición dio en `x-request-timeout`.",
     ),
     (
         "507",
-        "The service has no room left to keep what it makes.",
+        "The service has no storage left for the result.",
         "Al servicio no le queda sitio para guardar lo que hace.",
     ),
 ];
 
 /// What is documented and not built, in English and Spanish.
 const UNBUILT: (&str, &str) = (
-    "What is asked for is not built yet; `hint` says what there is.",
+    "The feature is not implemented yet; `hint` gives the alternatives.",
     "Lo que se pide todavía no existe; `hint` dice qué hay.",
 );
 
 /// What tells whether the service can work, in English and Spanish.
 const HEALTHY: (&str, &str) = (
-    "Whether the service can work.",
+    "Reports the service's health.",
     "Si el servicio puede trabajar.",
 );
 
@@ -104,19 +104,19 @@ const HEALTHY: (&str, &str) = (
 const STANDARD: [(&str, &str, &str); 2] = [
     (
         "/",
-        "What stands behind this door.",
-        "Qué hay tras esta puerta.",
+        "Describes the service on this port.",
+        "Describe el servicio de este puerto.",
     ),
     (
         "/openapi.json",
-        "This document; `/docs` shows it as a page.",
+        "Returns this OpenAPI document; `/docs` renders it as a page.",
         "Este documento; `/docs` lo muestra como página.",
     ),
 ];
 
 /// What an answer in events has, in English and Spanish.
 const PIECES: (&str, &str) = (
-    "`token` events with more `text`, then `done` with the whole answer, or `error` with a problem.",
+    "`token` events with more `text`, then `done` with the complete response, or `error` with a problem.",
     "Eventos `token` con más `text`; al final `done` con la respuesta entera, o `error` con un problema.",
 );
 
@@ -175,7 +175,7 @@ fn shorter(paths: &Map<String, Value>) -> Vec<(String, Value)> {
     webhooks.collect()
 }
 
-fn operation(served: &Served, tongue: Tongue) -> Value {
+fn operation(served: &Endpoint, tongue: Tongue) -> Value {
     let route = &served.route.route;
     let mut operation = json!({
         "summary": said(&route.summary, tongue),
@@ -195,7 +195,7 @@ fn operation(served: &Served, tongue: Tongue) -> Value {
 }
 
 /// Everything that a route may answer with, by status.
-fn responses(served: &Served, tongue: Tongue) -> Map<String, Value> {
+fn responses(served: &Endpoint, tongue: Tongue) -> Map<String, Value> {
     let route = &served.route.route;
     let form = served.route.action.form(&route.with);
     let failure = |told: &str| {
@@ -208,14 +208,14 @@ fn responses(served: &Served, tongue: Tongue) -> Map<String, Value> {
     });
     let mut responses: Map<String, Value> = failures.collect();
     let body = route.body.iter().flat_map(Fields::values);
-    if form == Form::Unbuilt || route.query.values().chain(body).any(is_unbuilt) {
+    if form == ReplyKind::Unbuilt || route.query.values().chain(body).any(is_unbuilt) {
         let told = pick(tongue, UNBUILT.0, UNBUILT.1);
         responses.insert("501".to_owned(), failure(told));
     }
     let good = match form {
-        Form::Unbuilt => return responses,
-        Form::Foreign => "default".to_owned(),
-        Form::Data | Form::File => route.status.to_string(),
+        ReplyKind::Unbuilt => return responses,
+        ReplyKind::Foreign => "default".to_owned(),
+        ReplyKind::Data | ReplyKind::File => route.status.to_string(),
     };
     let told = said(&route.summary, tongue);
     let answer = json!({"description": told, "content": content(served, form, tongue)});
@@ -224,18 +224,18 @@ fn responses(served: &Served, tongue: Tongue) -> Map<String, Value> {
 }
 
 /// What a good answer is, by its media type.
-fn content(served: &Served, form: Form, tongue: Tongue) -> Value {
+fn content(served: &Endpoint, form: ReplyKind, tongue: Tongue) -> Value {
     let mut content = Map::new();
     match form {
-        Form::Data => {
+        ReplyKind::Data => {
             let schema = answer(&served.route.route.answer);
             content.insert("application/json".to_owned(), json!({"schema": schema}));
         }
-        Form::File => content.extend(Format::ALL.map(|format| {
+        ReplyKind::File => content.extend(Format::ALL.map(|format| {
             let media_type = format.media_type().split(';').next();
             (media_type.unwrap_or_default().to_owned(), json!({}))
         })),
-        Form::Foreign | Form::Unbuilt => {
+        ReplyKind::Foreign | ReplyKind::Unbuilt => {
             content.insert("*/*".to_owned(), json!({}));
         }
     }

@@ -1,5 +1,5 @@
-//! Asking one service of this node on behalf of another: the same check, the same action, the same places and figures as at its own
-//! door, without a network between them.
+//! In-process calls from one service to another, with the same validation, action, concurrency limit and statistics as a request
+//! to the service's own listener.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -10,22 +10,22 @@ use ultrakv_config::Method;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::action::{Call, Events};
-use super::check::Sent;
-use super::request::{Answered, Ask};
-use super::{Service, Way};
+use super::check::RawRequest;
+use super::request::{ServiceRequest, ServiceResponse};
+use super::{RouteMatch, Service};
 
 /// The largest file that is handed on inside JSON.
 const FILE_BYTES_MAX: usize = 8 << 20;
 
-/// What a service is asked, and at which of its routes.
-pub(super) struct Passed<'a> {
-    pub(super) way: Way<'a>,
+/// A request from one service to a route of another.
+pub(super) struct InternalRequest<'a> {
+    pub(super) way: RouteMatch<'a>,
     pub(super) query: Vec<(String, String)>,
     pub(super) data: Map<String, Value>,
 }
 
 /// Asks a service; answers its status and its JSON. A refusal is an answer too: its problem.
-pub(super) async fn pass(call: &Call, passed: Passed<'_>) -> (StatusCode, Value) {
+pub(super) async fn pass(call: &Call, passed: InternalRequest<'_>) -> (StatusCode, Value) {
     match asked(call, passed).await {
         Ok(answer) => answer,
         Err(problem) => told(call, problem),
@@ -40,8 +40,8 @@ pub(super) fn told(call: &Call, problem: Problem) -> (StatusCode, Value) {
     (problem.status(), told)
 }
 
-async fn asked(call: &Call, passed: Passed<'_>) -> Result<(StatusCode, Value), Problem> {
-    let Passed {
+async fn asked(call: &Call, passed: InternalRequest<'_>) -> Result<(StatusCode, Value), Problem> {
+    let InternalRequest {
         way,
         mut query,
         data,
@@ -52,9 +52,9 @@ async fn asked(call: &Call, passed: Passed<'_>) -> Result<(StatusCode, Value), P
         query.extend(data.into_iter().map(|(name, value)| (name, plain(&value))));
         Value::Null
     };
-    let ask = Ask {
+    let ask = ServiceRequest {
         caller: call.caller.clone(),
-        sent: Sent {
+        sent: RawRequest {
             path: way.parameters,
             query,
             body,
@@ -68,8 +68,8 @@ async fn asked(call: &Call, passed: Passed<'_>) -> Result<(StatusCode, Value), P
         headers: call.headers.clone(),
     };
     match way.served.answer(&call.state, ask).await? {
-        Answered::Json(status, value) => Ok((status, value)),
-        Answered::Whole(response) => json_of(response).await,
+        ServiceResponse::Json(status, value) => Ok((status, value)),
+        ServiceResponse::Whole(response) => json_of(response).await,
     }
 }
 
@@ -83,16 +83,16 @@ impl Service {
         method: Method,
         endpoint: &str,
         data: Map<String, Value>,
-    ) -> Result<Passed<'_>, Problem> {
+    ) -> Result<InternalRequest<'_>, Problem> {
         let (path, query) = endpoint.split_once('?').unwrap_or((endpoint, ""));
         let path = format!("/{}", path.trim_start_matches('/'));
         let way = self.way(method, &path).ok_or_else(|| {
             let detail = format!("{} has no {} {path}", self.name, method.name());
             Problem::not_found("route_unknown", detail)
-                .hint("the operations of the system list its routes")
+                .hint("list the system's operations to see its routes")
                 .param("endpoint")
         })?;
-        Ok(Passed {
+        Ok(InternalRequest {
             way,
             query: parsed(query)?,
             data,
@@ -104,7 +104,7 @@ impl Service {
 fn parsed(query: &str) -> Result<Vec<(String, String)>, Problem> {
     let uri = format!("/?{query}").parse::<axum::http::Uri>();
     let uri = uri.map_err(|_| {
-        Problem::bad_request("query_invalid", "the endpoint's query is not a query")
+        Problem::bad_request("query_invalid", "the endpoint's query string is malformed")
             .param("endpoint")
     })?;
     let read = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(&uri);
@@ -132,7 +132,7 @@ pub(super) async fn json_of(response: Response) -> Result<(StatusCode, Value), P
     let bytes = bytes.map_err(|_| {
         let detail = format!("the file has more than {FILE_BYTES_MAX} bytes");
         Problem::new(StatusCode::BAD_GATEWAY, "file_too_large", detail)
-            .hint("ask for it at the service's own door")
+            .hint("download it from the service's own port")
     })?;
     if media_type.starts_with("application/json")
         && let Ok(value) = serde_json::from_slice(&bytes)

@@ -1,4 +1,4 @@
-//! From profiles to services: every word is understood before a door opens, or the node does not start.
+//! Compiles profiles into services. Every profile is validated before a listener opens; on an error, the node does not start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,9 +6,9 @@ use std::sync::Arc;
 use serde_json::Value;
 use ultrakv_config::{Method, Profile, Route, Settings};
 
-use super::action::{self, Terms};
+use super::action::{self, ActionSignature};
 use super::shape::Shape;
-use super::{Kept, Prepared, Served, Service, lasting};
+use super::{Endpoint, KeepRule, Prepared, Service, lasting};
 
 /// Where every door of a service tells whether it can work: the original documents all of them.
 pub(super) const HEALTH: [&str; 3] = ["/health", "/health/test", "/api/v1/health"];
@@ -48,12 +48,12 @@ pub struct ProfileError {
     pub reason: String,
 }
 
-/// A profile and its routes.
-type Understood = (Arc<Profile>, Vec<Arc<Prepared>>);
+/// A validated profile and its routes.
+type PreparedProfile = (Arc<Profile>, Vec<Arc<Prepared>>);
 
 /// Every service with a profile, by name.
 pub(super) fn all(settings: &Settings) -> Result<BTreeMap<String, Arc<Service>>, ProfileError> {
-    let mut understood: BTreeMap<&str, Understood> = BTreeMap::new();
+    let mut understood: BTreeMap<&str, PreparedProfile> = BTreeMap::new();
     for (name, service) in &settings.services {
         let Some(profile) = &service.profile else {
             continue;
@@ -98,10 +98,15 @@ fn refusal(profile: &Profile, line: u64, reason: String) -> ProfileError {
 }
 
 /// Adds the routes of a service under a prefix.
-fn serve(prefix: &str, profile: &Arc<Profile>, routes: &[Arc<Prepared>], served: &mut Vec<Served>) {
+fn serve(
+    prefix: &str,
+    profile: &Arc<Profile>,
+    routes: &[Arc<Prepared>],
+    served: &mut Vec<Endpoint>,
+) {
     for route in routes {
         for path in &route.route.paths {
-            served.push(Served {
+            served.push(Endpoint {
                 path: format!("{prefix}{path}"),
                 service: Arc::clone(profile),
                 route: Arc::clone(route),
@@ -113,13 +118,17 @@ fn serve(prefix: &str, profile: &Arc<Profile>, routes: &[Arc<Prepared>], served:
 /// Where each path leads. Refuses two routes that one request could mean: the doors' router would stop the process over them.
 fn paths(
     profile: &Profile,
-    served: &[Served],
+    served: &[Endpoint],
 ) -> Result<matchit::Router<Vec<usize>>, ProfileError> {
     let mut at: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     let mut seen: BTreeSet<(&str, Method)> = BTreeSet::new();
     for (index, served) in served.iter().enumerate() {
         if !seen.insert((&served.path, served.method())) {
-            let reason = format!("{} {} is there twice", served.method().name(), served.path);
+            let reason = format!(
+                "{} {} is defined twice",
+                served.method().name(),
+                served.path
+            );
             return Err(refusal(profile, served.route.route.line, reason));
         }
         at.entry(&served.path).or_default().push(index);
@@ -129,13 +138,13 @@ fn paths(
     let reserved = HEALTH.into_iter().chain(RESERVED);
     for path in reserved.chain(webhooks.into_iter().flatten()) {
         let inserted = paths.insert(path, Vec::new());
-        debug_assert!(inserted.is_ok(), "the door's own paths lie apart");
+        debug_assert!(inserted.is_ok(), "the built-in paths do not conflict");
     }
     for (path, indices) in at {
         let first = indices.first().and_then(|index| served.get(*index));
         let line = first.map_or(0, |served| served.route.route.line);
         paths.insert(path, indices).map_err(|error| {
-            let reason = format!("{path} cannot be served beside the other paths: {error}");
+            let reason = format!("{path} conflicts with another path: {error}");
             refusal(profile, line, reason)
         })?;
     }
@@ -148,7 +157,7 @@ fn prepare(route: &Route) -> Result<Prepared, String> {
         let known: Vec<&str> = action::names().collect();
         let near = ultrakv_config::closest(&route.action, known.iter().copied());
         let hint = near.map_or_else(
-            || format!("there are: {}", known.join(", ")),
+            || format!("available actions: {}", known.join(", ")),
             |near| format!("did you mean `{near}`?"),
         );
         return Err(format!("there is no action `{}`; {hint}", route.action));
@@ -185,7 +194,7 @@ fn prepare(route: &Route) -> Result<Prepared, String> {
             value => Some(Shape::new(value, &answered)?),
         };
         let name = text(&keep.name, &answered)?;
-        Ok::<Kept, String>(Kept { name, value })
+        Ok::<KeepRule, String>(KeepRule { name, value })
     });
     let first = route.paths.first().map_or("", String::as_str);
     Ok(Prepared {
@@ -220,7 +229,7 @@ fn fields(route: &Route) -> Result<BTreeSet<&str>, String> {
 }
 
 /// Holds `with` to the words that the action knows.
-fn understands(terms: &Terms, with: &Value) -> Result<(), String> {
+fn understands(terms: &ActionSignature, with: &Value) -> Result<(), String> {
     let given: Vec<&str> = match with {
         Value::Null => Vec::new(),
         Value::Object(with) => with.keys().map(String::as_str).collect(),
@@ -237,10 +246,15 @@ fn understands(terms: &Terms, with: &Value) -> Result<(), String> {
         return Ok(());
     };
     let hint = ultrakv_config::closest(unknown, known()).map_or_else(
-        || format!("it takes: {}", known().collect::<Vec<_>>().join(", ")),
+        || {
+            format!(
+                "accepted parameters: {}",
+                known().collect::<Vec<_>>().join(", ")
+            )
+        },
         |near| format!("did you mean `{near}`?"),
     );
     Err(format!(
-        "with: the action does not know `{unknown}`; {hint}"
+        "with: the action has no parameter `{unknown}`; {hint}"
     ))
 }

@@ -1,7 +1,7 @@
-//! The end of every request: the answer is made of what the action says, and kept where the profile wants that. And the requests whose
-//! text is told while the model writes it: `token` events, then `done` with that same answer, or `error` with a problem.
+//! Builds a service's response from the action's result, and stores it if the profile asks for that.
 //!
-//! What stands in an event is what `process` puts there, so that one client reads both. It must never know who makes the text.
+//! A streamed response consists of `token` events, followed by `done` with that same response or `error` with a problem. The
+//! events have the same format as those of `process`, so one client can read both.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -21,15 +21,15 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::events::{json_event, response};
 
 use super::action::Piece;
-use super::request::Halt;
-use super::store::{Keeping, Shelf};
-use super::{Kept, Served};
+use super::request::AttemptError;
+use super::store::{PutOptions, ServiceStore};
+use super::{Endpoint, KeepRule};
 use crate::task::TaskId;
 use crate::webhook::Webhooks;
 
-/// What is still to be done once the action has its result.
-pub(super) struct Ending {
-    pub(super) served: Served,
+/// Builds the response from the action's result, and stores what the profile asks for.
+pub(super) struct Finisher {
+    pub(super) served: Endpoint,
     pub(super) cluster: ClusterHandle,
     /// Who is told of what is kept, if anybody is.
     pub(super) webhooks: Option<Webhooks>,
@@ -44,30 +44,33 @@ pub(super) struct Ending {
     pub(super) deadline: Deadline,
 }
 
-/// An answer that is told while it is made.
-pub(super) struct Telling {
+/// A response that is streamed while it is generated.
+pub(super) struct StreamingResponse {
     pub(super) pieces: BoxStream<'static, Result<Piece, Problem>>,
     /// Taken when nothing more will come.
-    pub(super) ending: Option<Ending>,
+    pub(super) ending: Option<Finisher>,
     pub(super) request_id: String,
 }
 
-impl Ending {
+impl Finisher {
     /// The answer, once it is kept.
-    pub(super) async fn answer(mut self, result: Value) -> Result<(StatusCode, Value), Halt> {
+    pub(super) async fn answer(
+        mut self,
+        result: Value,
+    ) -> Result<(StatusCode, Value), AttemptError> {
         let route = &self.served.route;
         put(&mut self.values, "result", result.clone());
         let answer = match &route.answer {
             Some(shape) => self.served.fill("answer", shape, &self.values)?,
             None => result,
         };
-        if let (Some(Kept { name, value }), Some(keep)) = (&route.keep, &route.route.keep) {
+        if let (Some(KeepRule { name, value }), Some(keep)) = (&route.keep, &route.route.keep) {
             let name = self.served.name(name, &self.values)?;
             let value = value
                 .as_ref()
                 .map(|value| self.served.fill("keep", value, &self.values));
             let value = value.transpose()?;
-            let keeping = Keeping {
+            let keeping = PutOptions {
                 class: if keep.firmly {
                     EntryClass::Kept
                 } else {
@@ -76,11 +79,11 @@ impl Ending {
                 ttl: keep.ttl.unwrap_or(self.ttl),
                 only_if: replaces(&name, self.found.as_ref()),
             };
-            let shelf = Shelf::of(&self.cluster, &self.service, self.deadline)?;
+            let shelf = ServiceStore::of(&self.cluster, &self.service, self.deadline)?;
             let put = shelf.put(&name, value.as_ref().unwrap_or(&answer), keeping);
             match put.await {
                 Ok(()) => self.tell_of(keep).await,
-                Err(EntryError::Conflict { .. }) => return Err(Halt::Changed),
+                Err(EntryError::Conflict { .. }) => return Err(AttemptError::Changed),
                 Err(error) => return Err(Problem::from(error).into()),
             }
         }
@@ -97,12 +100,15 @@ impl Ending {
         };
         let told = webhooks.done(&self.service, (id, kind), self.deadline);
         if let Err(error) = told.await {
-            tracing::warn!(code = error.code(), "nobody is told of what was kept");
+            tracing::warn!(
+                code = error.code(),
+                "could not queue the webhook messages for a stored result"
+            );
         }
     }
 }
 
-impl Telling {
+impl StreamingResponse {
     /// The response, whose body holds the request's place until it ends.
     ///
     /// # Errors

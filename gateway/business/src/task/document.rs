@@ -1,7 +1,7 @@
-//! Documents that the model writes: the service's own words first, so that all its prompts share a prefix, then what this one is about.
-//! The text is kept as it came, and beside it a file of the format asked for.
+//! Document generation by the model. The generated text is stored unchanged, together with a file in the requested format.
 //!
-//! Equal orders have equal prompts: what was written once is found in the cache, on any node. It must never know routes.
+//! The service's own text comes first in the prompt, so that all its prompts share a prefix. Identical requests produce identical
+//! prompts, so a repeated document is a cache hit on any node.
 
 use std::time::Duration;
 
@@ -328,11 +328,11 @@ pub(crate) async fn off_thread<T: Send + 'static>(
             outcome.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))
         }
         Err(panicked) => {
-            tracing::error!(%panicked, "computing a document panicked");
+            tracing::error!(%panicked, "document rendering panicked");
             let hint = "try another format, and report this with the document";
             Err(Fault::new(
                 "export_failed",
-                "the document could not be computed",
+                "the document could not be rendered",
                 hint,
             ))
         }
@@ -341,7 +341,7 @@ pub(crate) async fn off_thread<T: Send + 'static>(
 
 fn fault(error: &ProcessError) -> Fault {
     if let ProcessError::Model { reason } = error {
-        tracing::error!(%reason, "the model failed on a document");
+        tracing::error!(%reason, "the model failed to generate a document");
     }
     Fault {
         retry_after_s: error.retry_after_s(),

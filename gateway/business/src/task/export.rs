@@ -1,5 +1,4 @@
-//! Exports: a document that a caller sent, scored and written as one of eight formats, on a thread that may block. It must never know
-//! routes nor where files go.
+//! Export tasks: score a caller's document and convert it to one of eight formats, on a blocking thread.
 
 use std::sync::Arc;
 
@@ -126,7 +125,7 @@ fn warnings(order: &Order, scores: &Scores) -> Vec<String> {
         )
     } else {
         format!(
-            "the document scores {:.2}, and the level asked for needs {wanted:.2}",
+            "the document scores {:.2}, but the requested quality level needs {wanted:.2}",
             scores.overall
         )
     };

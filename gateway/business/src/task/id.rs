@@ -1,4 +1,5 @@
-//! The name of a task: unique in the whole cluster, in the order of making, and safe wherever it is put, for only its own form is read.
+//! Task ids: unique in the cluster and ordered by creation time. Only the canonical form parses, so an id is safe to embed
+//! anywhere.
 
 use std::fmt;
 
@@ -49,7 +50,7 @@ impl Serialize for TaskId {
 impl<'de> Deserialize<'de> for TaskId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        Self::parse(&text).ok_or_else(|| serde::de::Error::custom("not the name of a task"))
+        Self::parse(&text).ok_or_else(|| serde::de::Error::custom("not a task id"))
     }
 }
 

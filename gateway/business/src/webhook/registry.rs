@@ -1,7 +1,6 @@
-//! Whom callers want told of a service's tasks: one record a service, so that whoever tells of an end reads once. It must never know who may
-//! ask for it.
+//! The webhooks that callers have registered. There is one record per service, so notifying of a task's end takes one read.
 //!
-//! The records lie beside those of the deliveries: kept entries under a salt that no caller can send, so that no door shows a secret.
+//! Like the deliveries, the records are `kept` entries under a salt that no caller can send, so no route can expose a secret.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use ultrakv_gateway_core::auth::Proof;
 use utoipa::ToSchema;
 
 use super::STORE;
-use crate::task::{Place, Records, Status, TaskError, TaskId, Turn};
+use crate::task::{Decision, RecordRef, Records, Status, TaskError, TaskId};
 
 /// Most webhooks that one service's tasks are told to: each end costs a few writes for each.
 pub(super) const REGISTERED_MAX: usize = 8;
@@ -21,13 +20,13 @@ pub(super) const REGISTERED_MAX: usize = 8;
 /// How a task ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 pub(crate) enum TaskEvent {
-    /// Well.
+    /// The task succeeded.
     #[serde(rename = "task.completed")]
     Completed,
-    /// With an error.
+    /// The task failed.
     #[serde(rename = "task.failed")]
     Failed,
-    /// Before its time, because somebody wanted it.
+    /// The task was cancelled.
     #[serde(rename = "task.cancelled")]
     Cancelled,
 }
@@ -93,13 +92,13 @@ impl Registry {
         let add = |found: Option<Vec<Registered>>| {
             let mut all = found.unwrap_or_default();
             if all.iter().any(|known| known.id == new.id) {
-                return Turn::Leave(true);
+                return Decision::Leave(true);
             }
             if all.len() >= REGISTERED_MAX {
-                return Turn::Leave(false);
+                return Decision::Leave(false);
             }
             all.push(new.clone());
-            Turn::Write(all, true)
+            Decision::Write(all, true)
         };
         self.records.change(place(service), deadline, add).await
     }
@@ -118,17 +117,17 @@ impl Registry {
             all.retain(|known| known.id != id || owner.is_some_and(|owner| known.owner != owner));
             if all.len() < before {
                 was_there = true;
-                return Turn::Write(all, true);
+                return Decision::Write(all, true);
             }
             // Asked again: nobody heard whether this very call had taken it out.
-            Turn::Leave(was_there)
+            Decision::Leave(was_there)
         };
         self.records.change(place(service), deadline, remove).await
     }
 }
 
-const fn place(service: &str) -> Place<'_> {
-    Place {
+const fn place(service: &str) -> RecordRef<'_> {
+    RecordRef {
         service,
         name: "registered",
         ttl_ms: None,

@@ -1,4 +1,4 @@
-//! An agent's capability, asked of the model. It must never know routes nor workflows.
+//! Runs one capability of an agent by prompting the model.
 
 use serde_json::{Map, Value};
 use ultrakv_actors::clock::Deadline;
@@ -51,7 +51,7 @@ pub fn capability(agent_name: &str, name: &str) -> Result<&'static Capability, F
         Fault::new(
             "capability_unknown",
             detail,
-            format!("it has: {}", known.join(", ")),
+            format!("use one of: {}", known.join(", ")),
         )
     })
 }

@@ -1,7 +1,7 @@
-//! Drives one run of a workflow from turn to turn. It must never know what a step does.
+//! The workflow driver: advances one run, event by event.
 //!
-//! The run is saved after every event and before the steps that follow from it begin: whoever goes on after a death knows every step that
-//! may have been done.
+//! The run is saved after every event and before the resulting steps start. A node that takes over after a crash therefore knows
+//! every step that may have run.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -19,7 +19,7 @@ use ultrakv_gateway_core::auth::Payer;
 use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
 
 use super::outbound::Refused;
-use super::step::{Around, Steps, may_repeat};
+use super::step::{StepContext, Steps, may_repeat};
 use crate::task::{Done, Fault, Job, Stop, TaskError, Work};
 
 /// The kind of these tasks.
@@ -88,7 +88,7 @@ impl Work for Workflows {
 /// When it was written by another version.
 pub fn run_of(saved: &[u8]) -> Result<Run, TaskError> {
     serde_json::from_slice(saved).map_err(|error| {
-        tracing::error!(%error, "a run of a workflow cannot be read");
+        tracing::error!(%error, "a workflow run cannot be read");
         TaskError::Unreadable
     })
 }
@@ -99,7 +99,7 @@ type Finished = (u64, Result<Value, Refused>);
 struct Driver {
     job: Job,
     steps: Steps,
-    around: Around,
+    around: StepContext,
     run: Run,
     /// What begins it, or has it go on.
     first: Vec<Event>,
@@ -134,7 +134,7 @@ impl Driver {
             }
         };
         Ok(Self {
-            around: Around {
+            around: StepContext {
                 service: job.service.clone(),
                 task: job.card.id,
                 runs: 0,
@@ -231,7 +231,7 @@ impl Driver {
 
     fn begin(&mut self, start: Start) {
         let runs = self.run.records().get(&start.step);
-        let around = Around {
+        let around = StepContext {
             runs: runs.map_or(0, |record| record.runs),
             ..self.around.clone()
         };
@@ -245,11 +245,11 @@ impl Driver {
                 let done =
                     AssertUnwindSafe(steps.perform(&around, &start, deadline)).catch_unwind();
                 let done = done.await.unwrap_or_else(|_panic| {
-                    let hint = "report this with the workflow; the log of the node has the cause";
+                    let hint = "report this with the workflow; the node's log has the cause";
                     Err(Refused {
                         fault: Fault::new(
                             "step_broke_off",
-                            "the step broke off by a fault of the server",
+                            "the step failed with an internal error",
                             hint,
                         ),
                         may_retry: false,
@@ -301,7 +301,7 @@ impl Driver {
             Fault::new(
                 "workflow_failed",
                 "the run ended without a result",
-                "see its steps",
+                "check the status of its steps",
             )
         };
         fault.unwrap_or_else(unsaid).into()
@@ -319,7 +319,7 @@ fn adoption(run: &Run) -> Vec<Event> {
     let failed = lost.map(|(ticket, _)| Event::Failed {
         ticket: *ticket,
         reason:
-            "the node that did this step is gone; it may have been done, and must not be done twice"
+            "the node that ran this step was lost; the step may have completed and must not be repeated"
                 .to_owned(),
         may_retry: false,
     });

@@ -1,19 +1,18 @@
-//! The right to generate: how a request gets one of the node's few generation slots.
+//! Admission control: how a request obtains one of the node's few generation slots.
 //!
 //! ```text
-//!   seat (none free: Busy) ──► what it will cost ──► GatewayActor: in time? ── queue ── slot free, its turn ──► permit ──► generation
+//!   queue permit (none free: Busy) ──► cost estimate ──► GatewayActor: in time? ── queue ── slot free ──► generation permit
 //! ```
-//! A **seat** is a place in the house, waiting or generating; there are as many as slots and queue
-//! places together, so the actor's mailbox and queue are bounded, and each service has some that no other takes. A **permit** is a
-//! slot; it keeps its seat until the generation's thread is done with it. The count of permits out lives outside the
-//! actor, so an actor that was killed and started again never admits more than there are slots, and
-//! the generations of its former life go on undisturbed; whoever was still waiting is told at once.
 //!
-//! Services take turns by weight and cost (see `queue`). How long a newcomer would wait is foreseen from who goes before it, who
-//! generates now and how fast the node was lately. One whose answer would come after its deadline, or whose wait is longer than its
-//! service lets callers wait, is told so at once, and when there will be room. Who is in the queue is told so later only where others
-//! overtook it for so long that it cannot make it any more, however fast things go. A waiter that gives up drops its `Waiting`, which
-//! frees its place. This module knows nothing of prompts or models.
+//! A request holds a **queue permit** while it waits or generates. There are as many as slots and queue positions together, which
+//! bounds the actor's mailbox and queue, and some are reserved for each service. A **generation permit** is a slot; it keeps the
+//! queue permit until the generation's thread finishes. Outstanding permits are counted outside the actor, so a restarted actor
+//! never admits more generations than there are slots. Running generations survive the restart; queued requests fail at once.
+//!
+//! Services are scheduled by weight and cost (see `queue`). A new request's wait is estimated from the requests ahead of it, the
+//! running generations and the node's recent speed. If it would miss its deadline or exceed its service's wait limit, it is
+//! rejected at once, with a retry time. A request that is already queued is rejected only if others have overtaken it for so long
+//! that it cannot meet its deadline at any speed. A request that gives up drops its `Waiting`, which frees its queue position.
 
 mod pace;
 mod permits;
@@ -35,8 +34,8 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use ultrakv_actors::clock::{Clock, Deadline, Stopwatch};
 use ultrakv_config::{Settings, WEIGHT_DEFAULT};
 
-use self::pace::Pace;
-use self::permits::Seats;
+use self::pace::SpeedEstimate;
+use self::permits::QueuePermits;
 use self::slots::Slots;
 use crate::gateway_actor::GatewayMessage;
 use crate::process::{Priority, ProcessError};
@@ -103,24 +102,24 @@ struct Shared {
     slots_max: usize,
     weights: BTreeMap<String, u32>,
     clock: Clock,
-    seats: Seats,
-    pace: Mutex<Pace>,
+    seats: QueuePermits,
+    pace: Mutex<SpeedEstimate>,
     /// Permits out.
     slots: Mutex<Slots>,
     /// The actor's present life.
     actor: ArcSwapOption<ActorRef<GatewayMessage>>,
 }
 
-/// A place in the house, for a request whose cost is yet to be found out.
+/// A permit to queue and then generate, for a request whose cost is not known yet.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct QueuePermit {
     service: Arc<str>,
     permit: OwnedSemaphorePermit,
 }
 
-/// What a request asks for.
+/// A request for a generation slot.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Claim {
+pub(crate) struct SlotRequest {
     /// Its place among its service's requests.
     pub(crate) priority: Priority,
     /// What is to be computed.
@@ -136,7 +135,7 @@ pub(crate) struct Claim {
 /// A waiter, as the actor sees it.
 #[derive(Debug)]
 pub(crate) struct Waiter {
-    claim: Claim,
+    claim: SlotRequest,
     /// The wait that it was let in with.
     foreseen: Duration,
     waiting_for: Stopwatch,
@@ -181,7 +180,7 @@ impl Admission {
         let slots_max = plan.slots_max.max(1);
         let shared = Shared {
             slots_max,
-            seats: Seats::new(slots_max, plan.queue_max, &plan.weights),
+            seats: QueuePermits::new(slots_max, plan.queue_max, &plan.weights),
             weights: plan.weights,
             clock: plan.clock,
             pace: Mutex::default(),
@@ -197,7 +196,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`ProcessError::Busy`] when there is none that this service may take.
-    pub(crate) fn seat(&self, service: &str) -> Result<Seat, ProcessError> {
+    pub(crate) fn seat(&self, service: &str) -> Result<QueuePermit, ProcessError> {
         let Some(permit) = self.shared.seats.take(service) else {
             let (running, queued) = (self.running(), self.queued());
             let now = self.shared.clock.now();
@@ -210,7 +209,7 @@ impl Admission {
             };
             return Err(refused(service, refusal));
         };
-        Ok(Seat {
+        Ok(QueuePermit {
             service: service.into(),
             permit,
         })
@@ -224,8 +223,8 @@ impl Admission {
     /// while we waited.
     pub(crate) async fn admit(
         &self,
-        seat: Seat,
-        claim: Claim,
+        seat: QueuePermit,
+        claim: SlotRequest,
     ) -> Result<GenerationPermit, ProcessError> {
         let weight = self.shared.weights.get(&*seat.service);
         let ticket = Ticket {
@@ -301,7 +300,7 @@ impl Admission {
         &self,
         queue: &Queue<Waiter>,
         ticket: &Ticket,
-        claim: &Claim,
+        claim: &SlotRequest,
     ) -> Result<Duration, ProcessError> {
         let now = self.shared.clock.now();
         let pace = self.shared.pace.lock();
@@ -362,7 +361,7 @@ impl Admission {
 
     fn permit(
         &self,
-        claim: Claim,
+        claim: SlotRequest,
         waited: Duration,
         seat: OwnedSemaphorePermit,
     ) -> GenerationPermit {

@@ -1,8 +1,7 @@
-//! Server-sent events out of the process path: how an answer streams, whatever the protocol.
+//! Streams a response as server-sent events, for any of the inference APIs.
 //!
-//! The body is driven by whoever reads it: when the client goes away the body is dropped, with it the
-//! path's stream, and the generation ends. A comment is sent while a long prompt computes, so that
-//! proxies keep the connection and a vanished client is noticed. Knows events, not their contents.
+//! The client drives the body. When it disconnects, the body and its response stream are dropped, which ends the generation.
+//! During a long prefill, comments are sent so that proxies keep the connection open and a lost client is detected.
 //!
 //! # Source
 //! WHATWG HTML, section 9.2 "Server-sent events".
@@ -22,14 +21,14 @@ use crate::process::{ProcessError, ProcessEvent, ProcessStream};
 /// How long a stream may be silent before a comment is sent.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// One event of a stream, as its reader gets it.
+/// One server-sent event.
 #[derive(Debug, ToSchema)]
 #[expect(
     dead_code,
     reason = "this type documents events; they are written by hand"
 )]
 pub(crate) struct ServerSentEvent {
-    /// What it tells: the name of the event, `message` where it has none.
+    /// The event's name; `message` if it has none.
     #[schema(example = "token")]
     event: String,
     /// A JSON object; `[DONE]` at the end of a stream in `OpenAI`'s protocol.
@@ -68,7 +67,7 @@ pub(crate) async fn answer<W: EventWriter>(
     let ended = matches!(first, ProcessEvent::Done(_));
     let mut events = writer.open();
     events.extend(writer.write(first));
-    let rest = Rest {
+    let rest = StreamState {
         stream,
         writer,
         ended,
@@ -87,14 +86,14 @@ pub(crate) async fn answer<W: EventWriter>(
     Ok(response(body))
 }
 
-/// What is left of a stream.
-struct Rest<W> {
+/// The state of an event stream between two events.
+struct StreamState<W> {
     stream: ProcessStream,
     writer: W,
     ended: bool,
 }
 
-impl<W: EventWriter> Rest<W> {
+impl<W: EventWriter> StreamState<W> {
     /// The next events, or `None` after the end.
     async fn more(&mut self) -> Option<Vec<Event>> {
         if self.ended {

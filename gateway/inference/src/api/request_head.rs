@@ -1,7 +1,4 @@
-//! What the heads of requests say that every generating door honours: how far caches may be used, and
-//! whether the answer may stream.
-//!
-//! Knows header names; knows no body.
+//! The request headers that every generation route honours: `Cache-Control`, and `Accept` for streaming.
 
 use axum::http::{HeaderMap, StatusCode, header};
 use ultrakv_gateway_core::problem::Problem;
@@ -77,10 +74,10 @@ pub fn accepted(headers: &HeaderMap) -> Result<Accepted, Problem> {
     if accepted.json || accepted.events {
         return Ok(accepted);
     }
-    let detail = format!("this route answers with {JSON} or {EVENT_STREAM}");
+    let detail = format!("this route responds with {JSON} or {EVENT_STREAM}");
     Err(
         Problem::new(StatusCode::NOT_ACCEPTABLE, "not_acceptable", detail)
-            .hint("send one of them, or */*, in the header accept"),
+            .hint("send one of them, or */*, in the Accept header"),
     )
 }
 

@@ -1,17 +1,14 @@
-//! Single flight: equal requests in the air at the same time are computed once.
+//! Single flight: identical concurrent requests are computed once.
 //!
-//! A **flight** is one computation with a growing text, and everybody who waits for it. The text is
-//! kept whole rather than sent through a channel: a follower that joins late reads it from the
-//! start, a slow reader finds several pieces merged into one instead of holding anybody back, and
-//! the memory is that of one answer however many read it. Nothing here can block the computation.
+//! A **flight** is one computation, its growing text, and the requests that wait for it. The text is kept in one buffer rather
+//! than sent through a channel. A late follower reads it from the start, a slow reader gets several pieces merged without
+//! delaying the others, and memory use does not depend on the number of readers. Nothing here can block the computation.
 //!
-//! Whoever waits holds a [`Subscription`]; the computation holds the [`Lead`]. When the last
-//! subscription is dropped the flight is *abandoned*: nobody can join it any more, and the lead
-//! learns of it, stops, and frees its thread. When the lead is dropped without an outcome (its task
-//! panicked or was aborted) every subscription fails with [`ProcessError::Lost`]; none waits for ever.
+//! Each waiting request holds a [`Subscription`]; the computation holds the [`Lead`]. When the last subscription is dropped, the
+//! flight is *abandoned*: it can no longer be joined, and the lead stops and frees its thread. If the lead is dropped without an
+//! outcome (its task panicked or was aborted), every subscription fails with [`ProcessError::Lost`], so none waits for ever.
 //!
-//! Flights never cross domains because their keys are derived under the caller's domain. This
-//! module knows neither models nor doors nor time.
+//! Flights never cross domains, because their keys are derived in the caller's domain.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,11 +24,11 @@ use crate::process::error::ProcessError;
 pub(crate) type FlightKey = [u8; 32];
 
 /// How a flight ended.
-pub(crate) type FlightOutcome = Result<Landing, ProcessError>;
+pub(crate) type FlightOutcome = Result<FlightResult, ProcessError>;
 
-/// What a finished flight hands to everybody who waited.
+/// The result that a finished flight gives to all its subscribers.
 #[derive(Debug, Clone)]
-pub(crate) struct Landing {
+pub(crate) struct FlightResult {
     /// The answer.
     pub(crate) answer: Arc<Answer>,
     /// What the cache contributed to computing it.
@@ -46,7 +43,7 @@ pub(crate) enum Progress {
     /// More text.
     Delta(String),
     /// The end; nothing follows.
-    Done(Landing),
+    Done(FlightResult),
 }
 
 /// Every flight in the air. Cheap to clone; clones share.
@@ -280,7 +277,7 @@ mod tests {
 
     const KEY: FlightKey = [7; 32];
 
-    fn landing(text: &str) -> Landing {
+    fn landing(text: &str) -> FlightResult {
         let answer = Answer {
             text: text.to_owned(),
             prompt_tokens: 3,
@@ -288,7 +285,7 @@ mod tests {
             finish: Finish::Length,
             reused_tokens: 0,
         };
-        Landing {
+        FlightResult {
             answer: Arc::new(answer),
             cache: CacheUse::None,
             first_token_us: 0,
@@ -309,7 +306,9 @@ mod tests {
         }
     }
 
-    async fn read_all(subscription: &mut Subscription) -> Result<(String, Landing), ProcessError> {
+    async fn read_all(
+        subscription: &mut Subscription,
+    ) -> Result<(String, FlightResult), ProcessError> {
         let mut text = String::new();
         loop {
             match subscription.next().await? {

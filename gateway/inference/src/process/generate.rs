@@ -1,10 +1,8 @@
-//! One generation on one blocking thread: restore, prefill chunk by chunk, decode token by token.
+//! One generation on a blocking thread: restores the cached prefix, prefills chunk by chunk, and decodes token by token.
 //!
-//! Text goes straight into the flight, which never blocks; blocks and the end go through a bounded
-//! channel, in that order, so that whoever sees the end knows that every earlier block was handed to
-//! the cache. Between two chunks or tokens the thread looks whether anybody still waits, so that an
-//! abandoned generation ends within one of them. It knows no cache, no clock but a stopwatch and no
-//! door.
+//! Text goes directly to the flight, which never blocks. Blocks and then the final event go through one bounded channel, so the
+//! final event implies that every block was handed to the cache. Between chunks and between tokens, the thread checks whether any
+//! request is still waiting, so an abandoned generation stops within one chunk or token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +23,9 @@ use crate::process::store::{CachedBlock, NewBlock};
 /// them; when the cache is slower after all, the generation waits rather than memory grows.
 pub(super) const BLOCKS_IN_FLIGHT_MAX: usize = 4;
 
-/// What a generation hands over, in order.
+/// What a generation reports, in order.
 #[derive(Debug)]
-pub(super) enum Made {
+pub(super) enum GenerationEvent {
     /// A whole block.
     Block(NewBlock),
     /// The prompt is computed, so many tokens behind so many that were restored, in so long.
@@ -50,7 +48,7 @@ pub(super) struct Job {
     pub(super) chain: Chain,
     pub(super) restored: Vec<CachedBlock>,
     pub(super) lead: Arc<Lead>,
-    pub(super) made: mpsc::Sender<Made>,
+    pub(super) made: mpsc::Sender<GenerationEvent>,
     /// Cancelled when the cache takes no more blocks of this generation.
     pub(super) blocks_unwanted: CancellationToken,
     /// Runs since the request arrived.
@@ -73,12 +71,12 @@ impl From<ProcessError> for Halt {
 pub(super) fn generate(mut job: Job) -> Option<Spent> {
     let mut spent = None;
     let end = match job.run(&mut spent) {
-        Ok((answer, first_token_us)) => Made::Answer {
+        Ok((answer, first_token_us)) => GenerationEvent::Answer {
             answer,
             first_token_us,
         },
-        Err(Halt::Abandoned) => Made::Abandoned,
-        Err(Halt::Failed(error)) => Made::Failed(error),
+        Err(Halt::Abandoned) => GenerationEvent::Abandoned,
+        Err(Halt::Failed(error)) => GenerationEvent::Failed(error),
     };
     // Nobody listening means that the node shuts down; there is nobody left to tell.
     let _shutting_down = job.made.blocking_send(end);
@@ -104,7 +102,7 @@ impl Job {
         // Also where its callers left in the middle of the prompt: the blocks until there are kept, and who asks again begins behind them.
         *spent = (computed_tokens > 0).then_some(prompt);
         whole?;
-        let prefilled = Made::Prefilled {
+        let prefilled = GenerationEvent::Prefilled {
             tokens: computed_tokens,
             before: count(reused_tokens),
             elapsed_us: prefilled_us.saturating_sub(begun_us),
@@ -200,7 +198,7 @@ impl Job {
             let Some(block) = self.chain.seal(block, self.generation.tokens()) else {
                 continue;
             };
-            let sent = self.made.blocking_send(Made::Block(block));
+            let sent = self.made.blocking_send(GenerationEvent::Block(block));
             sent.map_err(|_shutting_down| Halt::Abandoned)?;
         }
         Ok(())

@@ -1,17 +1,15 @@
-//! The process path: request → canonical form → response entry (hit: answer) → tokens → block keys
-//! → longest cached prefix → the model continues from there → new blocks and the response are
-//! stored.
+//! The inference pipeline (the *process path*): checks the response cache, tokenizes the prompt, restores its longest cached
+//! prefix, generates the rest, and stores the new blocks and the response.
 //!
-//! [`Processor`] is the only door into it, for every protocol. It knows no protocol and no JSON;
-//! blocks and entries it reaches through the cluster's handle, the model through a back end, a slot
-//! to compute in through admission.
+//! [`Processor`] is the single entry point for every API, and is independent of HTTP and JSON. It reaches blocks and entries
+//! through the cluster handle, the model through a backend, and generation slots through admission control.
 //!
 //! ```text
-//! open ── response entry? ── yes ──────────────────────────────────────────► answer
+//! open ── cached response? ── yes ─────────────────────────────────────────► response
 //!              │ no
-//!              ├─ an equal request in the air ── follow it ────────────────► its answer
-//!              └─ take off: slot ─ tokens ─ prefix ─ prefill ─ decode ─ store ─► answer
-//!                               └─ or the model's servers ──────────────┘
+//!              ├─ identical request in progress ── follow it ──────────────► its response
+//!              └─ new flight: slot ─ tokens ─ prefix ─ prefill ─ decode ─ store ─► response
+//!                                 └─ or external model servers ────────────┘
 //! ```
 
 mod answer;
@@ -56,7 +54,7 @@ use crate::admission::{Admission, AdmissionPlan};
 use crate::backend::{ChatMessage, Model, ModelCard};
 use crate::gateway_actor;
 use crate::process::canonical::RequestKey;
-use crate::process::compute::Journey;
+use crate::process::compute::RequestContext;
 use crate::process::flight::{Flights, Joined};
 use crate::process::stats::Recorder;
 use crate::process::store::Store;
@@ -261,7 +259,7 @@ impl Processor {
                 let inner = Arc::clone(inner);
                 let own_ttl = inner.services.response_ttl(&caller.service);
                 let wait_max = inner.services.wait_max(&caller.service);
-                let journey = Journey {
+                let context = RequestContext {
                     response_ttl: own_ttl.unwrap_or(inner.limits.response_ttl),
                     inner,
                     service: caller.service.clone(),
@@ -276,9 +274,9 @@ impl Processor {
                 };
                 // Whoever joins later finds the flight in the trace of the request that began it.
                 match self.inner.model.clone() {
-                    Model::Own(backend) => tokio::spawn(trace::carried(journey.fly(backend, lead))),
+                    Model::Own(backend) => tokio::spawn(trace::carried(context.fly(backend, lead))),
                     Model::Servers(servers) => {
-                        tokio::spawn(trace::carried(journey.ask(servers, lead)))
+                        tokio::spawn(trace::carried(context.ask(servers, lead)))
                     }
                 };
             }

@@ -1,7 +1,7 @@
-//! One request's view of its answer: pieces of text, then the whole with how it came about.
+//! One request's response stream: pieces of text, then the complete response with its cache outcome.
 //!
-//! Here a request's own deadline is kept and its figures are counted, once, whichever way its answer
-//! came. Dropping the stream is going away.
+//! The stream enforces the request's own deadline and records its statistics exactly once, wherever the response came from.
+//! Dropping the stream cancels the request.
 
 use std::sync::Arc;
 
@@ -11,9 +11,9 @@ use crate::process::Inner;
 use crate::process::answer::{Answer, CacheUse, ProcessOutcome};
 use crate::process::conversation::Conversation;
 use crate::process::error::ProcessError;
-use crate::process::flight::{Landing, Progress, Subscription};
+use crate::process::flight::{FlightResult, Progress, Subscription};
 use crate::process::generate::elapsed_us;
-use crate::service_actor::Ended;
+use crate::service_actor::RequestOutcome;
 
 /// What comes out of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,8 +179,8 @@ impl ProcessStream {
     }
 
     /// For whoever took off, what the flight did; for a follower, an answer it did not compute.
-    fn done_from_flight(&self, landing: Landing, follows: bool) -> ProcessEvent {
-        let Landing {
+    fn done_from_flight(&self, landing: FlightResult, follows: bool) -> ProcessEvent {
+        let FlightResult {
             answer,
             cache,
             first_token_us,
@@ -212,7 +212,9 @@ impl ProcessStream {
 
     fn count_answer(&mut self, outcome: &ProcessOutcome) {
         self.source = Source::Ended;
+        // The target is documented for use in `log.level`, so it does not follow the module path.
         tracing::debug!(
+            target: "ultrakv_gateway::process",
             service = self.service,
             cache = outcome.cache.name(),
             reused_tokens = outcome.reused_tokens,
@@ -223,7 +225,7 @@ impl ProcessStream {
         self.inner
             .recorder
             .answered(outcome, self.inner.clock.now());
-        let ended = Ended::Answered {
+        let ended = RequestOutcome::Answered {
             cache: outcome.cache,
             reused: outcome.reused_tokens,
             computed: outcome.computed_tokens,
@@ -239,7 +241,9 @@ impl ProcessStream {
         // Going away from the flight too: after its deadline nobody reads this stream any more.
         self.source = Source::Ended;
         self.inner.recorder.failed(error);
-        self.inner.services.ended(&self.service, Ended::Failed);
+        self.inner
+            .services
+            .ended(&self.service, RequestOutcome::Failed);
     }
 }
 
@@ -247,7 +251,9 @@ impl Drop for ProcessStream {
     fn drop(&mut self) {
         if !matches!(self.source, Source::Ended) {
             self.inner.recorder.left();
-            self.inner.services.ended(&self.service, Ended::Failed);
+            self.inner
+                .services
+                .ended(&self.service, RequestOutcome::Failed);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `batch`: asks the service itself for many things at once, each as it would be asked alone.
+//! The `batch` action: sends several requests to the service itself, each handled as if it had been sent alone.
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
 
 use super::systems::operation;
-use super::{Action, Call, Reply, Terms};
+use super::{Action, ActionSignature, Call, Reply};
 use crate::service::pass::{pass, told};
 
 /// Jobs of one batch that are worked on at the same time: a batch leaves room for others.
@@ -36,8 +36,8 @@ struct Job {
 }
 
 impl Action for Batch {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &["jobs", "operation", "field", "texts"],
             tells: &["results", "total", "completed", "failed"],

@@ -1,7 +1,7 @@
-//! `forward`: asks another HTTP service, through the cache, and hands its answer on as it is.
+//! The `forward` action: proxies a request to an external HTTP service through the cache.
 //!
-//! The profile names a target of the node's settings and a path there. Fields that the path names are written into it, each as one
-//! segment that cannot end it; the others go on as the query, or as a JSON body where the route has one.
+//! The profile names a configured target and a path on it. Fields named in the path are substituted into it, each confined to one
+//! segment. The remaining fields are sent as the query string, or as a JSON body if the route has one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use ultrakv_gateway_core::edge::Elsewhere;
 use ultrakv_gateway_core::outbound::Target;
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{Action, Call, Form, Reply, Terms};
+use super::{Action, ActionSignature, Call, Reply, ReplyKind};
 use crate::forward::{Defaults, Fetch, is_hop};
 
 /// What an answer may depend on where a profile does not say.
@@ -46,8 +46,8 @@ fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
 }
 
 impl Action for Forward {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["target", "path"],
             takes: &["headers", "fresh", "stale"],
             tells: &["nothing"],
@@ -67,8 +67,8 @@ impl Action for Forward {
             .try_for_each(|name| passes(name).map_err(|why| format!("headers: `{name}` {why}")))
     }
 
-    fn form(&self, _with: &Value) -> Form {
-        Form::Foreign
+    fn form(&self, _with: &Value) -> ReplyKind {
+        ReplyKind::Foreign
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
@@ -81,7 +81,7 @@ impl Action for Forward {
                 let names = names.iter().filter_map(|name| name.parse().ok());
                 names.collect::<Vec<HeaderName>>()
             });
-            let errand = Errand {
+            let upstream = UpstreamRequest {
                 target: call.state.outbound.target(&parameters.target)?.clone(),
                 method: call.route.route.method,
                 path,
@@ -92,14 +92,14 @@ impl Action for Forward {
                     stale: parameters.stale,
                 },
             };
-            Ok(Reply::Whole(forward(&call, errand).await?))
+            Ok(Reply::Whole(forward(&call, upstream).await?))
         }
         .boxed()
     }
 }
 
-/// What a call wants of another service.
-pub(super) struct Errand<'a> {
+/// A request to an external service.
+pub(super) struct UpstreamRequest<'a> {
     pub(super) target: Target,
     pub(super) method: ultrakv_config::Method,
     pub(super) path: String,
@@ -111,15 +111,18 @@ pub(super) struct Errand<'a> {
 }
 
 /// Asks a target on behalf of a call, in the domain of the service that was asked.
-pub(super) async fn forward(call: &Call, errand: Errand<'_>) -> Result<Response, Problem> {
-    let Errand {
+pub(super) async fn forward(
+    call: &Call,
+    upstream: UpstreamRequest<'_>,
+) -> Result<Response, Problem> {
+    let UpstreamRequest {
         target,
         method,
         mut path,
         fields,
         headers,
         defaults,
-    } = errand;
+    } = upstream;
     let mut headers = picked(&call.headers, headers);
     let mut body = Vec::new();
     let method = match method {
@@ -157,15 +160,15 @@ pub(super) async fn forward(call: &Call, errand: Errand<'_>) -> Result<Response,
 /// Whether a caller's header of this name may be passed on, or why not.
 fn passes(name: &str) -> Result<(), &'static str> {
     let Ok(name) = name.parse::<HeaderName>() else {
-        return Err("is not the name of a header");
+        return Err("is not a valid header name");
     };
     if is_for_us(&name) {
         return Err(
-            "stays here: it is for this node, as a token is; a target has its own `token_file`",
+            "cannot be forwarded: like a token, it is meant for this node; use the target's `token_file` for credentials",
         );
     }
     if is_hop(&name) || [header::HOST, header::CONTENT_LENGTH].contains(&name) {
-        return Err("cannot be passed on: each call has its own");
+        return Err("cannot be forwarded: it is set separately for each call");
     }
     Ok(())
 }
@@ -215,9 +218,9 @@ fn place(
         // These mean "here" and "up", however they are written; and many servers take a slash for one before they look for a route, also
         // where it was written otherwise.
         if matches!(value.as_str(), "" | "." | "..") || value.contains(['/', '\\']) {
-            let detail = format!("`{name}` must be one name, without a slash");
+            let detail = format!("`{name}` must be a single path segment, without a slash");
             return Err(Problem::bad_request("field_invalid", detail)
-                .hint("send a name, not a way")
+                .hint("send a name, not a path")
                 .param(name));
         }
         filled.push(encoded(&value));

@@ -1,6 +1,7 @@
-//! `reply`: does nothing, so that the answer is what the profile says, out of the request, of what was found and of the data
-//! that the profile gives it. `not_built`: says that
-//! a documented route is not there yet.
+//! The actions `reply` and `not_built`.
+//!
+//! `reply` does no work: the profile builds the response from the request, the stored value that was found, and its own data.
+//! `not_built` reports that a documented route is not implemented yet.
 
 use axum::http::StatusCode;
 use futures::FutureExt;
@@ -8,7 +9,7 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{Action, Call, Form, Reply, Terms};
+use super::{Action, ActionSignature, Call, Reply, ReplyKind};
 
 /// `reply`.
 pub(super) struct Plain;
@@ -17,21 +18,21 @@ pub(super) struct Plain;
 pub(super) struct NotBuilt;
 
 impl Action for NotBuilt {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &["instead"],
             takes: &[],
             tells: &["nothing"],
         }
     }
 
-    fn form(&self, _with: &Value) -> Form {
-        Form::Unbuilt
+    fn form(&self, _with: &Value) -> ReplyKind {
+        ReplyKind::Unbuilt
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let detail = "this route is documented and not built yet";
+            let detail = "this route is documented but not implemented yet";
             let instead = call.with.get("instead").and_then(Value::as_str);
             let instead = instead.unwrap_or_default().to_owned();
             Err(Problem::new(StatusCode::NOT_IMPLEMENTED, "not_built", detail).hint(instead))
@@ -41,8 +42,8 @@ impl Action for NotBuilt {
 }
 
 impl Action for Plain {
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ActionSignature {
+        ActionSignature {
             needs: &[],
             takes: &["data"],
             tells: &["data"],

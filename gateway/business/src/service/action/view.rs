@@ -1,4 +1,4 @@
-//! Tasks, files and times as answers tell them, whichever service asks. Profiles pick from it what their shapes name.
+//! The JSON views of tasks, files and timestamps that all services share. Each profile selects the fields for its responses.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -14,11 +14,11 @@ use ultrakv_services::export::Format;
 
 use crate::task::{Card, Fault, FileCard, TaskError, TaskId};
 
-/// What a service calls the states of its tasks, where it has names of its own: `running: processing`.
-pub(super) type Words = BTreeMap<String, String>;
+/// A service's own names for task states, such as `running: processing`.
+pub(super) type StatusNames = BTreeMap<String, String>;
 
 /// A task.
-pub(super) fn task(card: &Card, words: &Words, tongue: Tongue) -> Value {
+pub(super) fn task(card: &Card, words: &StatusNames, tongue: Tongue) -> Value {
     let status = card.status.name();
     let documents: Vec<Value> = card.files.iter().map(|file| document(card, file)).collect();
     let main = card.files.last();
@@ -99,7 +99,7 @@ pub(super) fn attachment(name: &str, media_type: &str, bytes: Bytes) -> Result<R
 /// 501 for pictures and slides, which no writer here makes; 400 for what is no format.
 pub(super) fn format(name: &str) -> Result<Format, Problem> {
     if ["png", "jpg", "jpeg", "pptx"].contains(&name.to_ascii_lowercase().as_str()) {
-        let detail = format!("documents are not written as {name}");
+        let detail = format!("documents cannot be exported as {name}");
         return Err(
             Problem::new(StatusCode::NOT_IMPLEMENTED, "format_not_written", detail)
                 .hint("choose pdf, docx, html, markdown, rtf, txt, json or xml")

@@ -1,7 +1,7 @@
-//! The conversation of a chat request: roles, names, text.
+//! Parses the messages of a chat request: roles, names and text.
 //!
-//! Only text is taken: a part of another kind, a tool call or an unknown field is refused by its
-//! place, because a model that cannot see an image must not pretend to have looked at it.
+//! Only text is accepted. Other content parts, tool calls and unknown fields are rejected with their position, because a model
+//! that cannot see an image must not appear to have used it.
 
 use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;
@@ -58,7 +58,7 @@ fn message(index: usize, item: Value) -> Result<ChatMessage, Problem> {
                 && !value.as_array().is_some_and(Vec::is_empty)
             {
                 let place = fields.place(name);
-                return Err(unsupported(place, "only text can be given to this model"));
+                return Err(unsupported(place, "this model accepts only text"));
             }
         }
     }
@@ -79,7 +79,7 @@ fn role(fields: &mut Fields) -> Result<ChatRole, Problem> {
         Some("assistant") => Ok(ChatRole::Assistant),
         Some("tool" | "function") => Err(unsupported(
             fields.place("role"),
-            "this model takes no tool results",
+            "this model does not accept tool results",
         )),
         _ => Err(fields.wrong("role", "system, developer, user or assistant", &value)),
     }
@@ -102,7 +102,7 @@ fn content(fields: &mut Fields) -> Result<String, Problem> {
             Value::String(_) => {
                 return Err(unsupported(
                     part.place("type"),
-                    "only parts of type text are taken",
+                    "only parts of type text are accepted",
                 ));
             }
             other => return Err(part.wrong("type", "\"text\"", &other)),

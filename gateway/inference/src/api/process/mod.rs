@@ -1,8 +1,6 @@
-//! `POST /api/v1/kv-cache/process`: text in, continuation out, in the documented shapes, whole or as
-//! server-sent events.
+//! `POST /api/v1/kv-cache/process`: generates text from a prompt, as one JSON response or as server-sent events.
 //!
-//! Every answer of this door is cached, whatever its sampling: the documented promise. It knows the
-//! shapes and nothing of how an answer is made.
+//! As the original system documents, this route caches every response, whatever its sampling parameters.
 
 mod answer;
 mod batch;
@@ -23,7 +21,7 @@ use utoipa_axum::routes;
 
 use crate::api::events;
 use crate::api::events::{EventWriter, ServerSentEvent, json_event};
-use crate::api::process::answer::{Asked, ProcessAnswer};
+use crate::api::process::answer::{ProcessAnswer, RequestIds};
 use crate::api::process::request::{ProcessBody, RequestLimits, parse};
 use crate::api::request_head::{accepted, cache_control};
 use crate::backend::ModelCard;
@@ -50,35 +48,34 @@ pub(crate) struct TokenEvent {
     text: String,
 }
 
-/// Continues a text.
+/// Generates text from a prompt.
 ///
-/// The longest prefix of the prompt that the caller's service has in the cache is not computed again.
-/// The whole answer is cached too, whatever the temperature: `Cache-Control: no-cache` has it computed
-/// afresh, `Cache-Control: no-store` also leaves nothing of it behind, neither the answer nor its
-/// blocks. Equal requests at the same time are computed once. A client that goes away stops its
-/// generation, unless somebody else waits for the same answer.
+/// The longest prompt prefix that the caller's service has cached is not computed again. The whole response is cached too, at any
+/// temperature: `Cache-Control: no-cache` recomputes it, and `Cache-Control: no-store` also prevents storing the response and its
+/// blocks. Identical concurrent requests are computed once. A generation stops when its client disconnects, unless another client
+/// is waiting for the same response.
 ///
-/// With `continues: true` the text follows everything said before in the same `session_id`, answers included, and the client sends only
-/// what is new: of a long conversation only the last message is computed.
+/// With `continues: true`, the text is appended to the conversation with the same `session_id`, including earlier responses. The
+/// client sends only the new message, and only that message is computed.
 ///
-/// With `stream: true`, or an `Accept` that names `text/event-stream` and not JSON, the answer comes
-/// as server-sent events: `token` events (`{"text": …}`), then one `done` event with the whole answer,
-/// or an `error` event with a problem.
+/// With `stream: true`, or an `Accept` header that lists `text/event-stream` but not JSON, the response is sent as server-sent
+/// events: `token` events (`{"text": …}`), then either a `done` event with the complete response or an `error` event with a
+/// problem.
 #[utoipa::path(
     post,
     path = "/api/v1/kv-cache/process",
     tag = "process",
     request_body = ProcessBody,
     responses(
-        (status = 200, description = "The continuation.", content(
+        (status = 200, description = "The generated text.", content(
             (ProcessAnswer = "application/json"),
             (ServerSentEvent = "text/event-stream"),
         )),
-        (status = 406, description = "The caller accepts neither JSON nor events.", content_type = "application/problem+json",
+        (status = 406, description = "The client accepts neither JSON nor server-sent events.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 409, description = "Another message of this conversation was answered meanwhile.",
+        (status = 409, description = "Another message of this conversation was answered in the meantime.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 507, description = "There is no room to keep the conversation.", content_type = "application/problem+json",
+        (status = 507, description = "There is no capacity left to store the conversation.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]
@@ -92,7 +89,7 @@ async fn process(
 ) -> Result<Response, Problem> {
     let accepted = accepted(&headers)?;
     let parsed = parse(body, cache_control(&headers), limits(processor.limits()))?;
-    let asked = Asked {
+    let asked = RequestIds {
         request_id: request_id.as_str().to_owned(),
         session_id: parsed.request.session_id.clone(),
     };
@@ -129,7 +126,7 @@ fn limits(limits: ProcessLimits) -> RequestLimits {
 
 /// Writes the events of this door.
 struct Writer {
-    asked: Asked,
+    asked: RequestIds,
     model: ModelCard,
 }
 

@@ -1,6 +1,6 @@
-//! `OpenAI`'s protocol as a client sees it: a request as JSON, an answer as chunks or as a whole. Pure.
+//! The client side of the `OpenAI` protocol: encodes requests and decodes streamed or complete responses. No I/O.
 //!
-//! What a server leaves out is nothing; what it says besides is passed over. Servers differ in both.
+//! Servers differ in which fields they send, so missing fields count as empty and unknown fields are ignored.
 //!
 //! # Source
 //! `OpenAI` API reference, "Completions" and "Chat completions"; vLLM's `cache_salt`.
@@ -123,9 +123,9 @@ pub(super) struct Reader {
     pub(super) usage: Option<Usage>,
 }
 
-/// Why an answer cannot be read on.
+/// Why the rest of a response cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Wrong {
+pub(super) enum ReadError {
     /// It is not of this protocol.
     Form,
     /// The server says in the middle of it that it failed.
@@ -134,7 +134,7 @@ pub(super) enum Wrong {
 
 impl Reader {
     /// Takes the next bytes of an event stream, and hands out the text in them.
-    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<String, Wrong> {
+    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<String, ReadError> {
         self.rest.extend_from_slice(bytes);
         let mut text = String::new();
         let mut rest = std::mem::take(&mut self.rest);
@@ -157,10 +157,10 @@ impl Reader {
     }
 
     /// Takes one object: a chunk, or all of an answer that does not come in chunks.
-    pub(super) fn whole(&mut self, json: &[u8]) -> Result<String, Wrong> {
-        let chunk: Chunk = serde_json::from_slice(json).map_err(|_| Wrong::Form)?;
+    pub(super) fn whole(&mut self, json: &[u8]) -> Result<String, ReadError> {
+        let chunk: Chunk = serde_json::from_slice(json).map_err(|_| ReadError::Form)?;
         if let Some(error) = chunk.error {
-            return Err(Wrong::Failed(told(&error)));
+            return Err(ReadError::Failed(told(&error)));
         }
         self.usage = chunk.usage.or(self.usage);
         let Some(choice) = chunk.choices.into_iter().next() else {
@@ -189,7 +189,7 @@ fn told(error: &Value) -> String {
         .iter()
         .find_map(|name| error.get(name));
     let words = words.unwrap_or(error);
-    let words = words.as_str().unwrap_or("it does not say why");
+    let words = words.as_str().unwrap_or("no reason given");
     words.chars().take(CHARS_MAX).collect()
 }
 
@@ -249,8 +249,8 @@ mod tests {
     fn a_failure_in_the_middle_is_no_text() {
         let read = |line: &str| Reader::default().read(format!("data: {line}\n").as_bytes());
         let failed = read(r#"{"error": {"message": "out of memory", "code": 500}}"#);
-        assert_eq!(failed, Err(Wrong::Failed("out of memory".to_owned())));
-        assert_eq!(read("<html>"), Err(Wrong::Form));
+        assert_eq!(failed, Err(ReadError::Failed("out of memory".to_owned())));
+        assert_eq!(read("<html>"), Err(ReadError::Form));
     }
 
     #[test]
@@ -259,7 +259,7 @@ mod tests {
             (r#"{"error": {"message": "too long"}}"#, "too long"),
             (r#"{"message": "too long", "object": "error"}"#, "too long"),
             (r#"{"detail": "too long"}"#, "too long"),
-            ("<html>", "it does not say why"),
+            ("<html>", "no reason given"),
         ];
         for (body, told) in rows {
             assert_eq!(refusal(body.as_bytes()), told);
