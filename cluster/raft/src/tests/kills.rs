@@ -63,7 +63,7 @@ async fn twenty_kills_lose_nothing_that_was_acknowledged() {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "raft::tests::kills::child_appends_until_it_is_killed",
+                "tests::kills::child_appends_until_it_is_killed",
                 "--nocapture",
             ])
             .env(FOLDER, folder.path())

@@ -122,7 +122,7 @@ impl Process {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "lane::tests::mesh::child_is_a_member_until_it_is_killed",
+                "tests::mesh::child_is_a_member_until_it_is_killed",
                 "--nocapture",
             ])
             .env(FOLDER, folder)

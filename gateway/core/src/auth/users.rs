@@ -258,7 +258,7 @@ mod tests {
             ),
             (
                 format!("eva bul:read {digest}\neva bul:read {digest}"),
-                "already",
+                "listed twice",
             ),
         ] {
             let error = Users::parse(&format!("# one\n{text}\n")).expect_err(&text);

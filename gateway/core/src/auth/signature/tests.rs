@@ -125,7 +125,7 @@ fn a_wrong_file_is_refused_with_its_line_and_without_its_secrets() {
         ("robot bul:read hidden".to_owned(), "fewer than 32"),
         (
             format!("a bul:read {SECRET}\na bul:read {SECRET}"),
-            "already",
+            "listed twice",
         ),
     ] {
         let error = Signers::parse(&format!("# one\n{line}")).expect_err(&line);
