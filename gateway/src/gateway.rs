@@ -420,8 +420,11 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     };
     let admin = serve(admin, Door::Admin, admin_limits);
     let services = services.into_iter().map(|(door, listening)| {
-        let limits = Limits::new(door, clock.clone(), &settings.limits);
-        (door.name(), serve(listening, door, limits))
+        let own = Limits::new(door, clock.clone(), &settings.limits);
+        (
+            door.name(),
+            serve(listening, door, own.sharing_memory_with(&limits)),
+        )
     });
     let services: BTreeMap<&'static str, OpenDoor> = services.collect();
     let http = serve(http, Door::Http, limits);

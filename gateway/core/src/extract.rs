@@ -4,6 +4,7 @@
 //! reported the same way on every route. `limits` sets the body's size and time limits.
 
 mod document;
+mod scan;
 mod streamed;
 
 use axum::body::{Bytes, HttpBody};
@@ -14,6 +15,7 @@ use bytes::BytesMut;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
 
+use self::scan::Scan;
 use crate::auth::signature;
 use crate::limits::{BodyGate, BodyReservation, discard};
 use crate::problem::Problem;
@@ -29,6 +31,10 @@ pub struct Json<T>(pub T);
 #[derive(Debug, Clone)]
 pub struct JsonOrDefault<T>(pub T);
 
+/// A JSON body as it was sent, within the limits on its size and its parts. [`parse_json`] validates it.
+#[derive(Debug, Clone)]
+pub struct RawJson(pub Bytes);
+
 /// The query string, complete and of the right shape.
 #[derive(Debug, Clone)]
 pub struct Params<T>(pub T);
@@ -39,7 +45,6 @@ pub struct Body {
     /// The bytes themselves.
     pub bytes: Bytes,
     /// The share of the door's memory they take while the handler works on them.
-    #[expect(dead_code, reason = "held for its end, never read")]
     room: BodyReservation,
 }
 
@@ -47,6 +52,16 @@ impl<S: Send + Sync> FromRequest<S> for Body {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, Problem> {
+        Self::read(request, |_| Ok(())).await
+    }
+}
+
+impl Body {
+    /// Reads the body, until `check` refuses a piece of it.
+    async fn read(
+        request: Request,
+        mut check: impl FnMut(&[u8]) -> Result<(), Problem>,
+    ) -> Result<Self, Problem> {
         let (parts, body) = request.into_parts();
         if is_encoded(&parts.headers) {
             discard(body);
@@ -65,7 +80,8 @@ impl<S: Send + Sync> FromRequest<S> for Body {
         let mut frames = body.into_data_stream();
         while let Some(frame) = frames.next().await {
             let frame = frame.map_err(|error| body_broken(&error))?;
-            if let Err(problem) = room.grow_to(bytes.len().saturating_add(frame.len())) {
+            let grown = room.grow_to(bytes.len().saturating_add(frame.len()));
+            if let Err(problem) = grown.and_then(|()| check(&frame)) {
                 discard(axum::body::Body::from_stream(frames));
                 return Err(problem);
             }
@@ -78,15 +94,26 @@ impl<S: Send + Sync> FromRequest<S> for Body {
     }
 }
 
+impl<S: Send + Sync> FromRequest<S> for RawJson {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, _state: &S) -> Result<Self, Problem> {
+        if !is_json(request.headers()) {
+            return Err(not_json());
+        }
+        let mut scan = Scan::default();
+        let body = Body::read(request, |piece| scan.read(piece)).await?;
+        body.room.keep_for_parsed(scan.parsed_bytes())?;
+        Ok(Self(body.bytes))
+    }
+}
+
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
-        if !is_json(request.headers()) {
-            return Err(not_json());
-        }
-        let body = Body::from_request(request, state).await?;
-        parse_json(&body.bytes).map(Self)
+        let RawJson(bytes) = RawJson::from_request(request, state).await?;
+        parse_json(&bytes).map(Self)
     }
 }
 
@@ -94,12 +121,17 @@ impl<T: DeserializeOwned + Default, S: Send + Sync> FromRequest<S> for JsonOrDef
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
-        let is_json = is_json(request.headers());
-        let body = Body::from_request(request, state).await?;
-        match (body.bytes.is_empty(), is_json) {
-            (true, _) => Ok(Self(T::default())),
-            (false, true) => parse_json(&body.bytes).map(Self),
-            (false, false) => Err(not_json()),
+        if !is_json(request.headers()) {
+            let body = Body::from_request(request, state).await?;
+            return body
+                .bytes
+                .is_empty()
+                .then(|| Self(T::default()))
+                .ok_or_else(not_json);
+        }
+        match RawJson::from_request(request, state).await? {
+            RawJson(bytes) if bytes.is_empty() => Ok(Self(T::default())),
+            RawJson(bytes) => parse_json(&bytes).map(Self),
         }
     }
 }
@@ -123,6 +155,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
 /// # Errors
 /// 400 with the byte of the first invalid UTF-8, the line and column of a syntax error, or the path of the wrong field.
 pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
+    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
+        let detail = "the body begins with the byte order mark of UTF-16";
+        return Err(Problem::bad_request("invalid_utf8", detail).hint("encode the body as UTF-8"));
+    }
     let text = std::str::from_utf8(bytes).map_err(|error| {
         Problem::bad_request(
             "invalid_utf8",
@@ -133,6 +169,8 @@ pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
         )
         .hint("encode the body as UTF-8")
     })?;
+    // RFC 8259, section 8.1, lets parsers ignore a byte order mark.
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     // Serde would also read a list of values in the order of the fields, which no schema tells.
     if text.trim_start().starts_with('[') {
         let told = "the body must be a JSON object, not a list";
@@ -283,6 +321,13 @@ mod tests {
         assert!(is_encoded(&headers("gzip")));
         assert!(!is_encoded(&headers("Identity")));
         assert!(!is_encoded(&HeaderMap::new()));
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_skipped_or_named() {
+        let document: Document = parse_json("\u{feff}{\"a\": 1}\r\n".as_bytes()).unwrap();
+        assert_eq!(document.0["a"], 1);
+        check(b"\xff\xfe{\0}\0", "invalid_utf8", None, "UTF-16");
     }
 
     #[test]

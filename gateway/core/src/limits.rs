@@ -21,6 +21,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use hyper::body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_actors::clock::{Clock, Deadline};
 
@@ -46,7 +47,7 @@ const DISCARD_TIME: Duration = Duration::from_secs(2);
 const HANDLER_LEAD: Duration = Duration::from_millis(100);
 
 /// In how many seconds a caller wants its answer, or none. It shortens the door's own bound and never lengthens it.
-pub(crate) const REQUEST_TIMEOUT: HeaderName = HeaderName::from_static("x-request-timeout");
+pub const REQUEST_TIMEOUT: HeaderName = HeaderName::from_static("x-request-timeout");
 
 /// The bounds of one door.
 #[derive(Debug, Clone)]
@@ -68,6 +69,8 @@ pub(crate) struct BodyGate {
     pub(crate) bytes_max: u64,
     is_upload: bool,
     memory: Arc<Semaphore>,
+    /// Memory of the parsed body, held until the response begins.
+    parsed: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
 }
 
 /// Memory reserved for a body; released on drop.
@@ -115,6 +118,13 @@ impl Limits {
             requests_max,
             body_memory: Arc::new(Semaphore::new(units.clamp(1, Semaphore::MAX_PERMITS))),
         }
+    }
+
+    /// Takes the memory for request bodies from the budget of another listener.
+    #[must_use]
+    pub fn sharing_memory_with(mut self, other: &Self) -> Self {
+        self.body_memory = Arc::clone(&other.body_memory);
+        self
     }
 
     /// A permit for one more request in progress.
@@ -195,9 +205,10 @@ pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) ->
         },
         is_upload,
         memory: Arc::clone(&limits.body_memory),
+        parsed: Arc::default(),
     };
     parts.extensions.insert(deadline);
-    parts.extensions.insert(gate);
+    parts.extensions.insert(gate.clone());
     let received = Arc::new(AtomicBool::new(body.is_end_stream()));
     let body = Body::new(WatchedBody {
         body,
@@ -255,6 +266,23 @@ impl BodyReservation {
     /// 413 beyond the body's own bound, 429 when the door's memory for bodies is used up.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Problem> {
         self.gate.check(u64::try_from(bytes).unwrap_or(u64::MAX))?;
+        self.reserve(bytes)
+    }
+
+    /// Grows the reservation by the size of the parsed body, and keeps it until the response begins.
+    ///
+    /// # Errors
+    /// 429 when the memory for bodies is used up.
+    pub(crate) fn keep_for_parsed(mut self, parsed_bytes: usize) -> Result<(), Problem> {
+        // Every body within the limit must fit into an idle budget.
+        let bytes_max = self.gate.bytes_max.saturating_mul(BODIES_IN_MEMORY / 2);
+        let parsed_bytes = parsed_bytes.min(usize::try_from(bytes_max).unwrap_or(usize::MAX));
+        self.reserve(self.units_held * BODY_UNIT_BYTES + parsed_bytes)?;
+        *self.gate.parsed.lock() = self.permit.take();
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<(), Problem> {
         let missing = bytes
             .div_ceil(BODY_UNIT_BYTES)
             .saturating_sub(self.units_held);
@@ -400,6 +428,7 @@ mod tests {
             bytes_max,
             is_upload: false,
             memory: Arc::new(Semaphore::new(units)),
+            parsed: Arc::default(),
         }
     }
 
