@@ -4,6 +4,9 @@
 //! concurrent requests share one call. If the upstream service allows it, a stale response is served while it is revalidated or
 //! while the service is down. The caller chooses which headers are forwarded.
 //!
+//! Every path has a small marker entry, whose version is part of the keys of its responses. A write deletes the marker, which
+//! invalidates all of them on every node, including those that are being fetched at that moment.
+//!
 //! ```text
 //! GET ── cached? ── fresh ───────────────────────────────► response
 //!          │          └─ stale ── respond, and refresh in the background
@@ -84,30 +87,39 @@ impl Fetch {
             .body(self.body.clone())
     }
 
-    /// What its answer is kept under. Parts are preceded by their lengths, so that none runs into the next. A body has no part in it: what
-    /// is kept answers requests without one, and a change with one is to find it. The target's URL has: settings may give its name to
-    /// another server, and what is kept outlives them.
-    fn key(&self) -> [u8; 32] {
-        let mut hash = blake3::Hasher::new();
-        let mut part = |bytes: &[u8]| {
-            hash.update(&u64::try_from(bytes.len()).unwrap_or(u64::MAX).to_le_bytes());
-            hash.update(bytes);
-        };
-        part(self.target.name().as_bytes());
-        part(self.target.url().as_bytes());
-        part(self.path.as_bytes());
-        let headers = self.headers.iter();
-        let mut headers: Vec<(&str, &[u8])> = headers
-            .filter(|(name, _)| **name != header::CONTENT_TYPE)
-            .map(|(name, value)| (name.as_str(), value.as_bytes()))
-            .collect();
-        headers.sort_unstable();
-        for (name, value) in headers {
-            part(name.as_bytes());
-            part(value);
-        }
-        *hash.finalize().as_bytes()
+    /// The key of the marker of its path. The target's URL is part of it, because settings may give the name to another server.
+    fn marker_key(&self) -> [u8; 32] {
+        let path = self.path.split('?').next().unwrap_or_default();
+        digest([self.target.name(), self.target.url(), path].map(str::as_bytes))
     }
+
+    /// The key of its response, under this version of the marker.
+    fn key(&self, version: u64) -> [u8; 32] {
+        let headers = self
+            .headers
+            .iter()
+            .filter(|(name, _)| **name != header::CONTENT_TYPE);
+        let mut headers: Vec<[&[u8]; 2]> = headers
+            .map(|(name, value)| [name.as_ref(), value.as_bytes()])
+            .collect();
+        headers.sort_by_key(|[name, _]| *name);
+        let own: [&[u8]; 3] = [
+            &self.marker_key(),
+            &version.to_le_bytes(),
+            self.path.as_bytes(),
+        ];
+        digest(own.into_iter().chain(headers.into_iter().flatten()))
+    }
+}
+
+/// Hashes the parts with their lengths, so that none runs into the next.
+fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
+    let mut hash = blake3::Hasher::new();
+    for part in parts {
+        hash.update(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_le_bytes());
+        hash.update(part);
+    }
+    *hash.finalize().as_bytes()
 }
 
 impl Forwarder {
@@ -125,18 +137,17 @@ impl Forwarder {
     /// # Errors
     /// [`OutboundError`] when the service does not answer and nothing that is kept may stand in.
     pub(crate) async fn forward(&self, fetch: Fetch) -> Result<Response, OutboundError> {
-        let key = fetch.key();
         if fetch.method != Method::GET {
-            let reply = fetch.target.call(&fetch.call()).await?;
-            if !reply.status.is_client_error() && !reply.status.is_server_error() {
-                self.forget(&fetch, &key).await;
-            }
-            return Ok(passed(reply, "ultrakv; fwd=method"));
+            return self.write(fetch).await;
         }
-        if fetch.cache == CacheControl::NoStore {
+        let version = match fetch.cache {
+            CacheControl::NoStore => None,
+            _ => self.marker_version(&fetch).await,
+        };
+        let Some(key) = version.map(|version| fetch.key(version)) else {
             let reply = fetch.target.call(&fetch.call()).await?;
             return Ok(passed(reply, "ultrakv; fwd=request"));
-        }
+        };
         let found = self.found(&fetch, &key).await;
         if let Some((kept, age)) = &found
             && fetch.cache == CacheControl::Normal
@@ -162,6 +173,61 @@ impl Forwarder {
                 Ok(kept.response(age, "ultrakv; hit; detail=stale-if-error"))
             }
             _ => fetched,
+        }
+    }
+
+    /// Forwards a request that may change the resource. It runs as a task, so that a client that leaves skips no invalidation.
+    async fn write(&self, fetch: Fetch) -> Result<Response, OutboundError> {
+        let (forwarder, target) = (self.clone(), fetch.target.name().to_owned());
+        let write = tokio::spawn(trace::carried(async move {
+            let reply = fetch.target.call(&fetch.call()).await;
+            // Without a response, or after a 5xx, the write may have been applied.
+            if !reply
+                .as_ref()
+                .is_ok_and(|reply| reply.status.is_client_error())
+                && !reply.as_ref().is_err_and(is_unsent)
+            {
+                forwarder.forget(&fetch, &fetch.marker_key()).await;
+            }
+            reply
+        }));
+        let reply = write
+            .await
+            .unwrap_or(Err(OutboundError::Broken { target }))?;
+        Ok(passed(reply, "ultrakv; fwd=method"))
+    }
+
+    /// The version of the path's marker, which is created if there is none. `None` in doubt.
+    async fn marker_version(&self, fetch: &Fetch) -> Option<u64> {
+        let deadline = self
+            .cluster
+            .clock()
+            .deadline(self.keep_within)
+            .min(fetch.deadline);
+        let (domain, name) = (&fetch.domain, name(&fetch.marker_key()));
+        let read = async || {
+            Some(
+                self.cluster
+                    .entry_get(domain, &name, deadline)
+                    .await
+                    .ok()??
+                    .version,
+            )
+        };
+        if let Some(version) = read().await {
+            return Some(version);
+        }
+        let options = EntryOptions {
+            only_if: OnlyIf::Absent,
+            ..EntryOptions::cached(None)
+        };
+        match self
+            .cluster
+            .entry_put(domain, &name, Bytes::new(), options, deadline)
+            .await
+        {
+            Ok(version) => Some(version),
+            Err(_lost_the_race) => read().await,
         }
     }
 
@@ -234,6 +300,11 @@ impl Forwarder {
             .any(|name| fetch.headers.contains_key(name));
         let allowed = allowance(reply.status, &reply.headers, authorized, fetch.defaults);
         let Some(allowance) = allowed else {
+            let is_outage =
+                reply.status.is_server_error() || matches!(reply.status.as_u16(), 408 | 429);
+            if !is_outage {
+                self.withdraw(fetch, key).await;
+            }
             lead.land(FlightResult::Own);
             return Ok(passed(reply, "ultrakv; fwd=uri-miss"));
         };
@@ -244,6 +315,7 @@ impl Forwarder {
             let Some(piece) = piece else { break };
             body.extend_from_slice(&piece);
             if body.len() > BODY_BYTES_MAX {
+                self.withdraw(fetch, key).await;
                 lead.land(FlightResult::Own);
                 return Ok(passed_after(body.freeze(), reply, "ultrakv; fwd=uri-miss"));
             }
@@ -299,7 +371,7 @@ impl Forwarder {
 
     async fn keep(&self, fetch: &Fetch, key: &[u8; 32], kept: &CachedResponse) {
         let Some(value) = kept.encode() else {
-            return;
+            return self.withdraw(fetch, key).await;
         };
         let options = EntryOptions::cached(Some(ms(kept.allowance.whole())));
         let deadline = self.cluster.clock().deadline(self.keep_within);
@@ -309,10 +381,23 @@ impl Forwarder {
             .entry_put(&fetch.domain, &name, value, options, deadline);
         if let Err(error) = put.await {
             tracing::warn!(code = error.code(), "could not cache an upstream response");
+            self.withdraw(fetch, key).await;
         }
     }
 
-    /// A change went through: what was kept may be wrong now.
+    /// Drops the cached response, if any, because the origin has a newer one that is not cached.
+    async fn withdraw(&self, fetch: &Fetch, key: &[u8; 32]) {
+        let deadline = self.cluster.clock().deadline(self.keep_within);
+        if !matches!(
+            self.cluster
+                .entry_get(&fetch.domain, &name(key), deadline)
+                .await,
+            Ok(None)
+        ) {
+            self.forget(fetch, key).await;
+        }
+    }
+
     async fn forget(&self, fetch: &Fetch, key: &[u8; 32]) {
         let deadline = self.cluster.clock().deadline(self.keep_within);
         let name = name(key);
@@ -326,6 +411,13 @@ impl Forwarder {
             );
         }
     }
+}
+
+const fn is_unsent(error: &OutboundError) -> bool {
+    !matches!(
+        error,
+        OutboundError::Silent { .. } | OutboundError::Broken { .. }
+    )
 }
 
 fn name(key: &[u8; 32]) -> Vec<u8> {

@@ -115,17 +115,22 @@ pub(super) fn allowance(
         (None, 200 | 203 | 204) => defaults.fresh,
         _ => return None,
     };
-    // Who asks to be asked again is never answered for.
+    // RFC 9111, section 4.2.4: these forbid stale responses, whatever else is allowed.
     let strict = ["must-revalidate", "proxy-revalidate", "s-maxage"];
-    let stale = if strict.iter().any(|directive| says.has(directive)) {
-        Duration::ZERO
-    } else {
-        defaults.stale
+    let is_strict = strict.iter().any(|directive| says.has(directive));
+    let stale_for = age(headers).saturating_sub(fresh);
+    let stale = |directive| {
+        let allowed = says.time(directive).unwrap_or(defaults.stale);
+        if is_strict {
+            Duration::ZERO
+        } else {
+            allowed.saturating_sub(stale_for)
+        }
     };
     let allowance = Freshness {
         fresh: fresh.saturating_sub(age(headers)),
-        stale_while: says.time("stale-while-revalidate").unwrap_or(stale),
-        stale_if: says.time("stale-if-error").unwrap_or(stale),
+        stale_while: stale("stale-while-revalidate"),
+        stale_if: stale("stale-if-error"),
     };
     (!allowance.whole().is_zero()).then_some(allowance)
 }

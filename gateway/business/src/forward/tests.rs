@@ -22,6 +22,8 @@ const WITHIN: Duration = Duration::from_secs(300);
 struct Service {
     asked: Arc<AtomicUsize>,
     away: Arc<AtomicBool>,
+    is_withdrawn: Arc<AtomicBool>,
+    release: Arc<tokio::sync::Notify>,
 }
 
 async fn serve(State(service): State<Service>, request: Request) -> Response {
@@ -29,11 +31,18 @@ async fn serve(State(service): State<Service>, request: Request) -> Response {
     if request.uri().path() == "/stuck" && number == 1 {
         std::future::pending::<()>().await;
     }
+    if request.uri().path() == "/slow" && number == 1 {
+        service.release.notified().await;
+    }
+    if service.is_withdrawn.load(Ordering::SeqCst) {
+        return StatusCode::NOT_FOUND.into_response();
+    }
     if service.away.load(Ordering::SeqCst) {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     }
     let control = match request.uri().path() {
-        "/kept" => "max-age=3600",
+        "/kept" | "/slow" => "max-age=3600",
+        "/strict" => "max-age=0, must-revalidate, stale-while-revalidate=3600, stale-if-error=3600",
         "/swift" => "max-age=0, stale-while-revalidate=3600",
         "/sturdy" => "max-age=0, stale-if-error=3600",
         _ => "private",
@@ -257,4 +266,58 @@ async fn a_change_drops_what_was_kept() {
     change.headers = HeaderMap::from_iter([json]);
     assert_eq!(rig.told(change).await.0, "2");
     assert_eq!(rig.body("/kept").await, "3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_at_another_node_invalidates_every_variant_and_a_fetch_under_way() {
+    let rig = rig().await;
+    let spanish = || Fetch {
+        headers: HeaderMap::from_iter([(header::ACCEPT_LANGUAGE, "es".parse().unwrap())]),
+        ..rig.get("/slow?page=2")
+    };
+    let write = async {
+        while rig.asked() == 0 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(rig.told(spanish()).await.0, "2");
+        let other = Forwarder {
+            keep_within: WITHIN,
+            ..Forwarder::new(rig.cluster.clone())
+        };
+        other
+            .forward(Fetch {
+                method: Method::PUT,
+                ..rig.get("/slow")
+            })
+            .await
+            .unwrap();
+        assert_eq!(
+            rig.body("/slow").await,
+            "4",
+            "it does not join the older fetch"
+        );
+        rig.service.release.notify_one();
+    };
+    assert_eq!(tokio::join!(rig.body("/slow"), write).0, "1");
+    assert_eq!(rig.body("/slow").await, "4");
+    assert_eq!(rig.told(spanish()).await.0, "5");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_withdrawn_response_is_not_served_stale() {
+    let rig = rig().await;
+    let status = async |path| rig.forwarder.forward(rig.get(path)).await.unwrap().status();
+    for path in ["/sturdy", "/swift", "/strict"] {
+        assert_eq!(status(path).await, StatusCode::OK);
+    }
+    rig.service.is_withdrawn.store(true, Ordering::SeqCst);
+    assert_eq!(status("/strict").await, StatusCode::NOT_FOUND);
+    assert_eq!(status("/sturdy").await, StatusCode::NOT_FOUND);
+    let refreshed = async { while status("/swift").await == StatusCode::OK {} };
+    tokio::time::timeout(WITHIN, refreshed)
+        .await
+        .expect("the refresh drops it");
+    rig.service.away.store(true, Ordering::SeqCst);
+    rig.service.is_withdrawn.store(false, Ordering::SeqCst);
+    assert_eq!(status("/sturdy").await, StatusCode::INTERNAL_SERVER_ERROR);
 }
