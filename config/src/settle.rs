@@ -308,6 +308,19 @@ fn derive(loaded: &mut Loaded) {
     if !typed("limits.upload_bytes_max") && typed("limits.body_bytes_max") {
         settings.limits.upload_bytes_max = settings.limits.body_bytes_max;
     }
+    if !typed("process.generations_concurrent_max") && !settings.model.servers.is_empty() {
+        // A GPU server batches hundreds of sequences, and has a queue of its own.
+        let targets = settings
+            .model
+            .servers
+            .iter()
+            .filter_map(|name| settings.outbound.targets.get(name));
+        // One call to each is left for health probes.
+        let calls: u32 = targets
+            .map(|target| target.calls_max.saturating_sub(1))
+            .sum();
+        settings.process.generations_concurrent_max = calls.clamp(1, 1_024);
+    }
     if !typed("binary.local") && settings.http.tls_client_ca.is_some() {
         settings.binary.local = false;
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ultrakv_actors::Entropy;
 use ultrakv_cache::KeyInputs;
 use ultrakv_gateway_inference::backend::{
-    Backend, ChatMessage, Generation, ModelCard, Prefill, SealedBlock, Step,
+    Backend, ChatMessage, Filters, Generation, ModelCard, Prefill, SealedBlock, Step,
 };
 use ultrakv_gateway_inference::process::{Fault, Finish, ProcessError, Prompt, Sampling};
 use ultrakv_model as model;
@@ -131,6 +131,15 @@ struct EmbeddedGeneration {
 }
 
 impl Generation for EmbeddedGeneration {
+    fn set_filters(&mut self, filters: Filters) -> Result<(), ProcessError> {
+        self.generation.set_filters(model::SamplingFilters {
+            top_k: usize::try_from(filters.top_k).unwrap_or(usize::MAX),
+            presence_penalty: single(filters.presence_penalty),
+            frequency_penalty: single(filters.frequency_penalty),
+        });
+        Ok(())
+    }
+
     fn restore(&mut self, payloads: &[Bytes]) -> Result<usize, ProcessError> {
         self.generation
             .restore(payloads)

@@ -16,7 +16,7 @@ pub use error::{BeginError, ComputeError, RestoreError};
 
 use crate::decoder::KvBlocks;
 use crate::engine::Engine;
-use crate::options::SamplingOptions;
+use crate::options::{SamplingFilters, SamplingOptions};
 use crate::sampling::Sampler;
 use crate::text::{Guide, TextStream};
 
@@ -157,6 +157,11 @@ impl Generation {
             finish: None,
             engine,
         })
+    }
+
+    /// Applies `top_k` and penalties to the tokens that are drawn from now on.
+    pub const fn set_filters(&mut self, filters: SamplingFilters) {
+        self.sampler.filters = filters;
     }
 
     /// Takes the leading blocks of the prompt from a cache, in order, and returns how many tokens they

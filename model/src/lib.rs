@@ -47,5 +47,5 @@ pub use generation::{
 };
 pub use info::{Architecture, ModelInfo};
 pub use load::{BUILT_IN_CONFIG, LoadError, ReferenceConfig};
-pub use options::{EngineOptions, ModelSource, SamplingOptions};
+pub use options::{EngineOptions, ModelSource, SamplingFilters, SamplingOptions};
 pub use text::{ChatError, ChatMessage, ChatOptions, TokenizeError};

@@ -80,3 +80,14 @@ impl Default for SamplingOptions {
         }
     }
 }
+
+/// Further controls of sampling, with the meanings that `OpenAI` and vLLM give them. The default changes nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct SamplingFilters {
+    /// Draw only among this many of the likeliest tokens; 0 for all. It applies before `top_p`.
+    pub top_k: usize,
+    /// Subtracted from the logit of every token that the answer already has.
+    pub presence_penalty: f32,
+    /// Subtracted from a token's logit once for each time that the answer has it.
+    pub frequency_penalty: f32,
+}

@@ -1,12 +1,14 @@
 //! Token sampling: greedy, or nucleus sampling with a temperature.
 //!
-//! The result is a pure function of the logits, the options and the number of earlier draws. A [`Mask`] restricts the allowed
+//! The result is a pure function of the logits, the options and the earlier draws. A [`Mask`] restricts the allowed
 //! tokens.
+
+use std::collections::BTreeMap;
 
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-use crate::options::SamplingOptions;
+use crate::options::{SamplingFilters, SamplingOptions};
 
 /// Which tokens may come next.
 pub(crate) trait Mask {
@@ -18,6 +20,9 @@ pub(crate) trait Mask {
 pub(crate) struct Sampler {
     temperature: f32,
     top_p: f32,
+    pub(crate) filters: SamplingFilters,
+    /// The penalty that each drawn token has accrued.
+    penalties: BTreeMap<u32, f32>,
     random: ChaCha12Rng,
 }
 
@@ -27,12 +32,31 @@ impl Sampler {
         Self {
             temperature: options.temperature,
             top_p: options.top_p,
+            filters: SamplingFilters::default(),
+            penalties: BTreeMap::new(),
             random: ChaCha12Rng::seed_from_u64(options.seed),
         }
     }
 
     /// The next token, or `None` if the mask allows none. Equal logits: the lower token first.
     pub(crate) fn draw(&mut self, logits: &[f32], mask: &impl Mask) -> Option<u32> {
+        let SamplingFilters {
+            presence_penalty,
+            frequency_penalty,
+            ..
+        } = self.filters;
+        if presence_penalty == 0.0 && frequency_penalty == 0.0 {
+            return self.choose(logits, mask);
+        }
+        let penalized = (0_u32..)
+            .zip(logits)
+            .map(|(token, logit)| logit - self.penalties.get(&token).unwrap_or(&0.0));
+        let token = self.choose(&penalized.collect::<Vec<_>>(), mask)?;
+        *self.penalties.entry(token).or_insert(presence_penalty) += frequency_penalty;
+        Some(token)
+    }
+
+    fn choose(&mut self, logits: &[f32], mask: &impl Mask) -> Option<u32> {
         let allowed = (0_u32..)
             .zip(logits.iter().copied())
             .filter(|(token, _)| mask.allows(*token));
@@ -45,6 +69,9 @@ impl Sampler {
             .map(|(token, logit)| (token, f64::from(logit) / f64::from(self.temperature)))
             .collect();
         candidates.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
+        if self.filters.top_k > 0 {
+            candidates.truncate(self.filters.top_k);
+        }
         let top = candidates.first()?.1;
         candidates
             .iter_mut()
@@ -148,6 +175,33 @@ mod tests {
             let expected = f64::from(logit).exp() / total;
             assert!((f64::from(*count) / 30_000.0 - expected).abs() < 0.01);
         }
+    }
+
+    #[test]
+    fn penalties_count_earlier_draws() {
+        let draws = |presence_penalty, frequency_penalty| -> Vec<u32> {
+            let mut sampler = sampler(0.0, 1.0, 0);
+            sampler.filters = SamplingFilters {
+                top_k: 0,
+                presence_penalty,
+                frequency_penalty,
+            };
+            (0..5)
+                .map(|_| sampler.draw(&[2.5, 1.0, 0.0], &All).unwrap())
+                .collect()
+        };
+        assert_eq!(draws(2.0, 0.0), [0, 1, 0, 0, 0]);
+        assert_eq!(draws(0.0, 1.0), [0, 0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn top_k_keeps_that_many_tokens() {
+        let mut sampler = sampler(100.0, 1.0, 1);
+        sampler.filters.top_k = 2;
+        let drawn: std::collections::BTreeSet<_> = (0..200)
+            .map(|_| sampler.draw(&[0.0, 5.0, 1.0], &All).unwrap())
+            .collect();
+        assert_eq!(drawn, [1, 2].into());
     }
 
     #[test]

@@ -90,7 +90,7 @@ refused(openai.BadRequestError, "logit_bias", lambda: chat(logit_bias={"5": 10})
 refused(openai.BadRequestError, "response_format", lambda: chat(response_format={"type": "json_object"}))
 refused(openai.BadRequestError, "temperature", lambda: chat(temperature=3))
 refused(openai.BadRequestError, "messages", lambda: chat(messages=[]))
-refused(openai.BadRequestError, "frequency_penalty", lambda: chat(frequency_penalty=0.5))
+refused(openai.BadRequestError, "frequency_penalty", lambda: chat(frequency_penalty=2.5))
 refused(openai.BadRequestError, "made_up", lambda: chat(extra_body={"made_up": 1}))
 refused(openai.BadRequestError, None, lambda: client.completions.create(model=name, prompt="a" * 200_000))
 

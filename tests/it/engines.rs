@@ -1,4 +1,4 @@
-//! Runs the pytest suite of the Python package `ultrakv` (`tests/python`) against real nodes. It is skipped
+//! Runs `tests/python` against real nodes: the Python package `ultrakv`, and third-party `OpenAI` clients. It is skipped
 //! where Python or its packages are absent, and fails for their absence under `CI`.
 
 use std::process::Command;
@@ -7,7 +7,7 @@ use ultrakv_tests::{binary, peer, without_own_variables};
 
 #[test]
 fn the_python_client_and_the_vllm_connector_pass_their_tests() {
-    let packages = "import hatchling, numpy, pytest, xxhash";
+    let packages = "import hatchling, langchain_openai, numpy, pytest, xxhash";
     let peers = [
         peer("python", &["-c", packages]),
         peer("openssl", &["version"]),

@@ -311,7 +311,7 @@ pub(super) const KEYS: &[Key] = &[
         "process.generations_concurrent_max",
         count(1_024),
         process.generations_concurrent_max,
-        "Most concurrent generations."
+        "Most concurrent generations; with `model.servers`, as many as their `calls_max` allow."
     ),
     setting!(
         "process.queue_max",

@@ -25,6 +25,14 @@ pub struct Call {
     /// What the message is signed with in place of the target's secrets.
     pub(super) secrets: Option<Secrets>,
     pub(super) deadline: Deadline,
+    pub(super) policy: Policy,
+}
+
+/// How a call's silence and failures are treated.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Policy {
+    pub(super) is_patient: bool,
+    pub(super) is_judged_by_caller: bool,
 }
 
 impl Call {
@@ -40,6 +48,7 @@ impl Call {
             body: Bytes::new(),
             message: None,
             secrets: None,
+            policy: Policy::default(),
             deadline,
         }
     }
@@ -93,6 +102,21 @@ impl Call {
         self.repeatable = repeatable;
         self
     }
+
+    /// Whether the target may be silent for longer than its `timeout`. The deadline still applies.
+    #[must_use]
+    pub const fn patient(mut self, is_patient: bool) -> Self {
+        self.policy.is_patient = is_patient;
+        self
+    }
+
+    /// For calls that can fail because of their content: of their outcomes, only a failed connection counts for the circuit
+    /// breaker, and the caller reports the rest with [`Target::judge`]. Such a call needs a closed circuit.
+    #[must_use]
+    pub const fn judged_by_caller(mut self) -> Self {
+        self.policy.is_judged_by_caller = true;
+        self
+    }
 }
 
 /// What a target answered: the head at once, the body as it comes. Dropping it ends the call.
@@ -111,6 +135,7 @@ pub(super) struct Body {
     pub(super) response: reqwest::Response,
     pub(super) target: Target,
     pub(super) deadline: Deadline,
+    pub(super) policy: Policy,
     /// Bytes that may still come.
     pub(super) left: u64,
     /// The call's place among those at the same time.
@@ -127,10 +152,11 @@ impl Reply {
             response,
             target,
             deadline,
+            policy,
             left,
             ..
         } = &mut self.body;
-        let piece = target.within(*deadline, response.chunk()).await?;
+        let piece = target.within(*deadline, *policy, response.chunk()).await?;
         let Some(piece) = piece else {
             return Ok(None);
         };

@@ -21,7 +21,7 @@ use utoipa::ToSchema;
 
 use super::address::AllowedNetworks;
 use super::breaker::{Breaker, Breakers, Circuit};
-use super::call::{Body, Call, Reply};
+use super::call::{Body, Call, Policy, Reply};
 use super::error::{OutboundError, TargetError};
 use super::resolver::{Forbidden, Resolver};
 use super::sign::Secrets;
@@ -135,8 +135,7 @@ impl Target {
             .referer(false)
             .user_agent(concat!("ultrakv/", env!("CARGO_PKG_VERSION")))
             .pool_max_idle_per_host(IDLE_MAX)
-            .connect_timeout(CONNECT_WITHIN.min(settings.timeout))
-            .read_timeout(settings.timeout);
+            .connect_timeout(CONNECT_WITHIN.min(settings.timeout));
         let client = if url.scheme() == "https" {
             client.https_only(true)
         } else {
@@ -229,6 +228,30 @@ impl Target {
         self.breaker().lock().would_admit(now)
     }
 
+    /// The state of its circuit breaker.
+    #[must_use]
+    pub fn circuit(&self) -> Circuit {
+        self.breaker().lock().circuit()
+    }
+
+    /// How long it may be silent.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.inner.timeout
+    }
+
+    /// Reports to the circuit breaker whether the server is healthy; see [`Call::judged_by_caller`].
+    pub fn judge(&self, is_healthy: bool) {
+        let now = self.inner.clock.now();
+        self.change(|breaker| {
+            if is_healthy {
+                breaker.succeeded()
+            } else {
+                breaker.failed(now)
+            }
+        });
+    }
+
     /// Calls in progress.
     #[must_use]
     pub fn in_progress(&self) -> usize {
@@ -302,7 +325,14 @@ impl Target {
         let place = Arc::clone(&inner.places).try_acquire_owned();
         let target = || inner.name.clone();
         let place = place.map_err(|_| refused(OutboundError::Busy { target: target() }))?;
-        let admitted = self.breaker().lock().admit(inner.clock.now());
+        let admitted = {
+            let (mut breaker, now) = (self.breaker().lock(), inner.clock.now());
+            if call.policy.is_judged_by_caller && breaker.circuit() != Circuit::Closed {
+                Err(breaker.pause(now))
+            } else {
+                breaker.admit(now)
+            }
+        };
         admitted.map_err(|pause| {
             refused(OutboundError::Open {
                 target: target(),
@@ -311,6 +341,7 @@ impl Target {
         })?;
         let attempt = Attempt {
             target: self,
+            policy: call.policy,
             ended: false,
         };
         inner.calls.fetch_add(1, Ordering::Relaxed);
@@ -330,7 +361,9 @@ impl Target {
         if !call.body.is_empty() {
             request = request.body(call.body.clone());
         }
-        let response = self.within(call.deadline, request.send()).await;
+        let response = self
+            .within(call.deadline, call.policy, request.send())
+            .await;
         let response = attempt.end(response)?;
         Ok(Reply {
             status: response.status(),
@@ -339,6 +372,7 @@ impl Target {
                 response,
                 target: self.clone(),
                 deadline: call.deadline,
+                policy: call.policy,
                 left: inner.answer_bytes_max,
                 _place: place,
             },
@@ -349,9 +383,15 @@ impl Target {
     pub(super) async fn within<T>(
         &self,
         deadline: Deadline,
+        policy: Policy,
         work: impl Future<Output = reqwest::Result<T>>,
     ) -> Result<T, OutboundError> {
         let left = self.inner.clock.remaining(deadline);
+        let left = if policy.is_patient {
+            left
+        } else {
+            left.min(self.inner.timeout)
+        };
         let error = match tokio::time::timeout(left, work).await {
             Ok(Ok(done)) => return Ok(done),
             // The URL may hold what a caller asked for.
@@ -360,14 +400,14 @@ impl Target {
                 let target = self.inner.name.clone();
                 if left < self.inner.timeout / HEARD_PART {
                     // Or whoever is in a hurry, sends requests slowly or reads answers slowly could take the server from everybody.
-                    let now = self.inner.clock.now();
-                    self.change(|breaker| breaker.given_up(now));
+                    self.given_up(policy);
                     return Err(OutboundError::Silent { target });
                 }
                 OutboundError::Silent { target }
             }
         };
-        self.failed(error.code());
+        let is_unreachable = matches!(error, OutboundError::Unreachable { .. });
+        self.failed(error.code(), is_unreachable || !policy.is_judged_by_caller);
         Err(error)
     }
 
@@ -398,12 +438,21 @@ impl Target {
         }
     }
 
-    fn failed(&self, code: &'static str) {
+    fn failed(&self, code: &'static str, is_counted: bool) {
         let inner = &self.inner;
         inner.failures.fetch_add(1, Ordering::Relaxed);
         *inner.last_error.lock() = Some(code);
         count_call(&inner.name, code);
-        self.change(|breaker| breaker.failed(inner.clock.now()));
+        if is_counted {
+            self.judge(false);
+        }
+    }
+
+    fn given_up(&self, policy: Policy) {
+        if !policy.is_judged_by_caller {
+            let now = self.inner.clock.now();
+            self.change(|breaker| breaker.given_up(now));
+        }
     }
 
     /// Changes the breaker, and tells of it when the circuit changed.
@@ -477,6 +526,7 @@ impl Target {
 /// One call that the breaker let through. However it ends, the breaker is told.
 struct Attempt<'a> {
     target: &'a Target,
+    policy: Policy,
     ended: bool,
 }
 
@@ -487,13 +537,15 @@ impl Attempt<'_> {
     ) -> Result<reqwest::Response, OutboundError> {
         self.ended = true;
         let response = response?;
-        let status = response.status();
+        let (status, is_counted) = (response.status(), !self.policy.is_judged_by_caller);
         // What a server has never learnt to do says nothing of its health.
         if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
-            self.target.failed("target_fault");
+            self.target.failed("target_fault", is_counted);
         } else {
             count_call(&self.target.inner.name, "answered");
-            self.target.change(Breaker::succeeded);
+            if is_counted {
+                self.target.judge(true);
+            }
         }
         Ok(response)
     }
@@ -502,8 +554,7 @@ impl Attempt<'_> {
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            let now = self.target.inner.clock.now();
-            self.target.change(|breaker| breaker.given_up(now));
+            self.target.given_up(self.policy);
         }
     }
 }
@@ -566,7 +617,7 @@ fn places(calls_max: u32) -> usize {
 /// The header that shows the token of a file.
 fn token(path: &Path) -> Result<HeaderValue, String> {
     let text = fs::read_to_string(path).map_err(|error| error.to_string())?;
-    let token = text.trim();
+    let token = text.trim_start_matches('\u{feff}').trim();
     let plain = !token.is_empty()
         && token.len() <= TOKEN_BYTES_MAX
         && token.bytes().all(|byte| byte.is_ascii_graphic());

@@ -161,6 +161,17 @@ impl Drop for Activity {
     }
 }
 
+impl InProgress {
+    /// Moves the request's deadline to a later time.
+    pub(super) fn extend(&self, deadline: Deadline) {
+        self.activity
+            .state
+            .lock()
+            .in_progress
+            .insert(self.id, deadline);
+    }
+}
+
 impl Drop for InProgress {
     fn drop(&mut self) {
         self.activity.end(self.id);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, Bytes};
+use axum::http::header;
 use axum::http::{Request, Response};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
@@ -139,6 +140,7 @@ async fn speak(
                 peer,
                 deadline,
                 activity.begin(deadline),
+                (clock.clone(), within),
             )
         })
     };
@@ -200,7 +202,12 @@ pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadlin
                     return CloseReason::Drop;
                 }
             }
-            () = tokio::time::sleep(left) => return ending,
+            () = tokio::time::sleep(left) => {
+                // A stream may have extended its deadline meanwhile.
+                if !matches!(activity.phase(), Phase::Busy(deadline) if !clock.remaining(deadline).is_zero()) {
+                    return ending;
+                }
+            }
         }
     }
 }
@@ -212,14 +219,19 @@ async fn answer(
     peer: SocketAddr,
     deadline: Deadline,
     in_progress: InProgress,
+    timeout: (Clock, Duration),
 ) -> Result<Response<AnswerBody>, Infallible> {
     let mut request = request.map(Body::new);
     request.extensions_mut().insert(Peer(peer));
     request.extensions_mut().insert(deadline);
     let response = router.oneshot(request).await?;
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    let is_stream =
+        content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream"));
     Ok(response.map(|body| AnswerBody {
         body,
-        _in_progress: in_progress,
+        in_progress,
+        timeout: is_stream.then_some(timeout),
     }))
 }
 
@@ -241,7 +253,9 @@ fn builder() -> Builder<TokioExecutor> {
 /// An answer's body, during which its request counts as in progress.
 struct AnswerBody {
     body: Body,
-    _in_progress: InProgress,
+    in_progress: InProgress,
+    /// For an event stream, the timeout that starts again with every frame.
+    timeout: Option<(Clock, Duration)>,
 }
 
 impl hyper::body::Body for AnswerBody {
@@ -252,7 +266,13 @@ impl hyper::body::Body for AnswerBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        if let Some((clock, timeout)) = &self.timeout
+            && frame.is_ready()
+        {
+            self.in_progress.extend(clock.deadline(*timeout));
+        }
+        frame
     }
 
     fn is_end_stream(&self) -> bool {

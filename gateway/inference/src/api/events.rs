@@ -9,10 +9,11 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::Stream;
+use ultrakv_gateway_core::limits::REQUEST_TIMEOUT;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
@@ -52,18 +53,36 @@ pub(crate) trait EventWriter: Send + 'static {
     fn fail(&mut self, problem: &Problem) -> Vec<Event>;
 }
 
+/// Lets a stream from a model server run for as long as it flows, unless its client has set a timeout of its own.
+pub fn keep_flowing(stream: &mut ProcessStream, headers: &HeaderMap) {
+    if !headers.contains_key(REQUEST_TIMEOUT) {
+        stream.keep_flowing();
+    }
+}
+
 /// Answers with a stream of events, or with the error that came before the first of them.
 ///
 /// # Errors
 /// Whatever the path fails with before it has said anything, as a proper answer with its own status.
 pub(crate) async fn answer<W: EventWriter>(
     mut stream: ProcessStream,
-    mut writer: W,
+    writer: W,
+    headers: &HeaderMap,
 ) -> Result<Response, Problem> {
+    keep_flowing(&mut stream, headers);
     let first = stream
         .next()
         .await
         .map_err(|error| error.problem(W::PROMPT))?;
+    Ok(response(events(first, stream, writer)))
+}
+
+/// The events of a stream, whose first item has been read.
+pub(crate) fn events<W: EventWriter>(
+    first: ProcessEvent,
+    stream: ProcessStream,
+    mut writer: W,
+) -> impl Stream<Item = Result<Event, Infallible>> + Send {
     let ended = matches!(first, ProcessEvent::Done(_));
     let mut events = writer.open();
     events.extend(writer.write(first));
@@ -72,7 +91,7 @@ pub(crate) async fn answer<W: EventWriter>(
         writer,
         ended,
     };
-    let body = futures::stream::unfold(
+    futures::stream::unfold(
         (events.into_iter(), rest),
         |(mut events, mut rest)| async move {
             loop {
@@ -82,8 +101,7 @@ pub(crate) async fn answer<W: EventWriter>(
                 events = rest.more().await?.into_iter();
             }
         },
-    );
-    Ok(response(body))
+    )
 }
 
 /// The state of an event stream between two events.

@@ -10,10 +10,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use openai::Servers;
-pub(crate) use openai::{UpstreamEvent, UpstreamRequest};
+pub(crate) use openai::{
+    Completed, Failure, RawRequest, Rejection, UpstreamEvent, UpstreamRequest, chunks_of,
+};
 use ultrakv_cache::KeyInputs;
 
-use crate::process::{Finish, ProcessError, Prompt, Sampling};
+use crate::process::{Fault, Finish, ProcessError, Prompt, Sampling};
 
 /// Who answers prompts.
 #[derive(Clone)]
@@ -109,8 +111,30 @@ pub struct SealedBlock {
     pub payload: Vec<u8>,
 }
 
+/// Controls of sampling beyond [`Sampling`]. The default changes nothing.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Filters {
+    /// Draw only among this many of the likeliest tokens; 0 for all.
+    pub top_k: u32,
+    /// Subtracted from the logit of every token that the answer already has.
+    pub presence_penalty: f64,
+    /// Subtracted from a token's logit once for each time that the answer has it.
+    pub frequency_penalty: f64,
+}
+
 /// One prompt being continued.
 pub trait Generation: Send {
+    /// Applies filters to sampling. Called at most once, before the first [`Generation::step`].
+    ///
+    /// # Errors
+    /// [`ProcessError::Unsuitable`] if the backend has no filters.
+    fn set_filters(&mut self, _filters: Filters) -> Result<(), ProcessError> {
+        Err(ProcessError::Unsuitable {
+            fault: Fault::Prompt,
+            reason: "it supports neither top_k nor penalties".to_owned(),
+        })
+    }
+
     /// Takes over the K/V of the prompt's leading blocks, at most all but the last token, and says how
     /// many tokens that saves. Called at most once, before the first [`Generation::prefill`].
     ///

@@ -7,6 +7,7 @@
 //! The digest is not secret and does not separate services. Anything stored under it must be in the caller's effective domain.
 
 use crate::backend::ChatMessage;
+use crate::process::extension::Extension;
 use crate::process::request::{ProcessRequest, Prompt, Sampling};
 
 /// Changes when the encoding or the meaning of a stored answer does.
@@ -21,6 +22,23 @@ impl RequestKey {
     /// two models answer differently).
     pub(crate) fn new(model: &[u8], request: &ProcessRequest) -> Self {
         Self(*blake3::hash(&canonical_form(model, request)).as_bytes())
+    }
+
+    /// The key of the same request with an extension.
+    pub(crate) fn extended(self, extension: &Extension) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&self.0);
+        match extension {
+            Extension::None => return self,
+            Extension::Filters(filters) => {
+                hasher.update(&[1]).update(&filters.top_k.to_le_bytes());
+                hasher
+                    .update(&filters.presence_penalty.to_le_bytes())
+                    .update(&filters.frequency_penalty.to_le_bytes());
+            }
+            Extension::Relay(request) => request.hash(hasher.update(&[2])),
+        }
+        Self(*hasher.finalize().as_bytes())
     }
 
     /// Its bytes.

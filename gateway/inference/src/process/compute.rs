@@ -26,7 +26,7 @@ use crate::process::flight::{FlightResult, Lead};
 use crate::process::generate::{BLOCKS_IN_FLIGHT_MAX, GenerationEvent, Job, elapsed_us, generate};
 use crate::process::request::{CacheControl, ProcessRequest};
 use crate::process::store::{CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint};
-use crate::process::{Inner, response};
+use crate::process::{Extension, Inner, response};
 
 /// How long a lookup may take before we compute instead.
 const LOOKUP_WITHIN: Duration = Duration::from_secs(2);
@@ -40,6 +40,7 @@ pub(super) struct RequestContext {
     pub(super) inner: Arc<Inner>,
     pub(super) service: String,
     pub(super) request: ProcessRequest,
+    pub(super) extension: Extension,
     pub(super) domain: Domain,
     pub(super) key: RequestKey,
     pub(super) deadline: Deadline,
@@ -198,8 +199,15 @@ impl RequestContext {
     ) -> Result<Prepared, ProcessError> {
         let backend = Arc::clone(backend);
         let sampling = self.request.sampling.clone();
+        let filters = match self.extension {
+            Extension::Filters(filters) => Some(filters),
+            _ => None,
+        };
         let begun = tokio::task::spawn_blocking(move || {
-            let generation = backend.begin(&tokens, &sampling)?;
+            let mut generation = backend.begin(&tokens, &sampling)?;
+            filters
+                .map(|filters| generation.set_filters(filters))
+                .transpose()?;
             Ok(Prepared {
                 generation,
                 chain,
@@ -270,7 +278,7 @@ impl RequestContext {
                     answer,
                     first_token_us,
                 } => {
-                    self.land(answer, first_token_us, lead).await;
+                    self.land(answer, true, first_token_us, lead).await;
                 }
                 GenerationEvent::Prefilled {
                     tokens,
@@ -345,9 +353,16 @@ impl RequestContext {
     }
 
     /// Stores the response, so that whoever asks after the landing finds it, and lands.
-    pub(super) async fn land(&self, answer: Answer, first_token_us: u64, lead: &Lead) {
+    pub(super) async fn land(
+        &self,
+        answer: Answer,
+        is_cacheable: bool,
+        first_token_us: u64,
+        lead: &Lead,
+    ) {
         let inner = &self.inner;
-        if inner.writes_response(&self.request)
+        if is_cacheable
+            && inner.writes_response(&self.request)
             && let Some(value) = response::encode(&answer)
         {
             let entry = NewEntry {

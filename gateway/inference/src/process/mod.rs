@@ -19,6 +19,7 @@ mod chain;
 mod compute;
 mod conversation;
 mod error;
+mod extension;
 mod flight;
 mod generate;
 mod request;
@@ -36,6 +37,7 @@ use std::time::Duration;
 
 pub use answer::{Answer, CacheUse, Finish, ProcessOutcome};
 pub use error::{Fault, ProcessError};
+pub(crate) use extension::{Extension, Relayed};
 pub use request::{
     CacheControl, Door, KeepHints, NEXT_USE_MS_MAX, Priority, ProcessRequest, Prompt, Sampling,
 };
@@ -201,7 +203,24 @@ impl Processor {
         request: ProcessRequest,
         deadline: Deadline,
     ) -> Result<ProcessStream, ProcessError> {
-        self.begin(caller, request, deadline, false).await
+        self.open_extended(caller, request, Extension::None, deadline)
+            .await
+    }
+
+    pub(crate) async fn open_extended(
+        &self,
+        caller: &Caller,
+        request: ProcessRequest,
+        extension: Extension,
+        deadline: Deadline,
+    ) -> Result<ProcessStream, ProcessError> {
+        self.begin(caller, (request, extension), deadline, false)
+            .await
+    }
+
+    /// Whether external servers run the model.
+    pub(crate) fn has_servers(&self) -> bool {
+        matches!(self.inner.model, Model::Servers(_))
     }
 
     /// As [`Processor::open`], for work that nobody waits for at a door: it takes its turn however long that lasts, up to its deadline.
@@ -214,13 +233,14 @@ impl Processor {
         request: ProcessRequest,
         deadline: Deadline,
     ) -> Result<ProcessStream, ProcessError> {
-        self.begin(caller, request, deadline, true).await
+        self.begin(caller, (request, Extension::None), deadline, true)
+            .await
     }
 
     async fn begin(
         &self,
         caller: &Caller,
-        request: ProcessRequest,
+        (request, extension): (ProcessRequest, Extension),
         deadline: Deadline,
         is_unhurried: bool,
     ) -> Result<ProcessStream, ProcessError> {
@@ -230,7 +250,7 @@ impl Processor {
             .store
             .domain(&caller.service, request.cache_salt.as_deref());
         let domain = domain.inspect_err(|error| inner.recorder.failed(error))?;
-        let key = RequestKey::new(&inner.model_identity, &request);
+        let key = RequestKey::new(&inner.model_identity, &request).extended(&extension);
         let mut stream =
             ProcessStream::new(Arc::clone(inner), &caller.service, deadline, stopwatch);
         if let Some(answer) = inner.cached_answer(&request, domain, &key).await {
@@ -264,6 +284,7 @@ impl Processor {
                     inner,
                     service: caller.service.clone(),
                     request,
+                    extension,
                     domain,
                     key,
                     deadline,

@@ -4,9 +4,11 @@
 //! Dropping the stream cancels the request.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ultrakv_actors::clock::{Deadline, Stopwatch};
 
+use crate::backend::Model;
 use crate::process::Inner;
 use crate::process::answer::{Answer, CacheUse, ProcessOutcome};
 use crate::process::conversation::Conversation;
@@ -29,6 +31,8 @@ pub struct ProcessStream {
     inner: Arc<Inner>,
     service: String,
     deadline: Deadline,
+    /// If set, every piece moves the deadline this far ahead.
+    silence_max: Option<Duration>,
     stopwatch: Stopwatch,
     source: Source,
     first_us: Option<u64>,
@@ -67,7 +71,21 @@ impl ProcessStream {
             stopwatch,
             source: Source::Ended,
             first_us: None,
+            silence_max: None,
             conversation: None,
+        }
+    }
+
+    /// Whether the answer is known to be cached, or computed for another request.
+    pub(crate) const fn is_shared(&self) -> bool {
+        !matches!(self.source, Source::Flight { follows: false, .. })
+    }
+
+    /// Makes the time that is left a limit on the wait for each piece, instead of on the whole answer. The embedded engine
+    /// keeps its deadline, which bounds the CPU time of a request.
+    pub(crate) fn keep_flowing(&mut self) {
+        if let Model::Servers(_) = self.inner.model {
+            self.silence_max = Some(self.inner.clock.remaining(self.deadline));
         }
     }
 
@@ -106,6 +124,9 @@ impl ProcessStream {
         };
         match &next {
             Ok(ProcessEvent::Delta(_)) => {
+                if let Some(silence_max) = self.silence_max {
+                    self.deadline = self.inner.clock.deadline(silence_max);
+                }
                 let stopwatch = self.stopwatch;
                 self.first_us.get_or_insert_with(|| elapsed_us(&stopwatch));
             }

@@ -11,13 +11,13 @@ use std::time::Duration;
 use ultrakv_cache::opaque_key;
 
 use crate::admission::{SlotRequest, Spent, Work};
-use crate::backend::{Servers, UpstreamEvent, UpstreamRequest};
-use crate::process::answer::Answer;
+use crate::backend::{Completed, Failure, Servers, UpstreamEvent, UpstreamRequest};
 use crate::process::compute::RequestContext;
 use crate::process::error::ProcessError;
 use crate::process::flight::Lead;
 use crate::process::generate::elapsed_us;
 use crate::process::request::Prompt;
+use crate::process::{Extension, Relayed};
 
 /// What a service's salt is derived from, besides its domain. Not UTF-8, so that no client's name of a block is the same.
 const SALT: &[u8] = b"\xffultrakv:salt for servers";
@@ -45,7 +45,13 @@ impl RequestContext {
             answered = self.answered(&servers, &lead) => answered,
         };
         match answered {
-            Ok(Some((answer, first_token_us))) => self.land(answer, first_token_us, &lead).await,
+            Ok(Some((
+                Completed {
+                    answer,
+                    is_cacheable,
+                },
+                first_token_us,
+            ))) => self.land(answer, is_cacheable, first_token_us, &lead).await,
             Ok(None) => {}
             Err(error) => lead.finish(Err(error)),
         }
@@ -56,7 +62,7 @@ impl RequestContext {
         &self,
         servers: &Servers,
         lead: &Lead,
-    ) -> Result<Option<(Answer, u64)>, ProcessError> {
+    ) -> Result<Option<(Completed, u64)>, ProcessError> {
         if self.found_meanwhile(lead).await {
             return Ok(None);
         }
@@ -75,7 +81,12 @@ impl RequestContext {
         started.fetch_add(1, Ordering::Relaxed);
         let salt = opaque_key(&self.domain.effective, SALT);
         let salt = blake3::Hash::from_bytes(*salt.as_bytes()).to_hex();
+        let relayed = match &self.extension {
+            Extension::Relay(request) => Some(request),
+            _ => None,
+        };
         let asked = UpstreamRequest {
+            relayed,
             prompt: &self.request.prompt,
             sampling: &self.request.sampling,
             salt: &salt,
@@ -86,32 +97,39 @@ impl RequestContext {
             tokens: 0,
         };
         let answer = servers.answer(asked, |heard| match heard {
-            UpstreamEvent::Text(text) => {
+            UpstreamEvent::Chunk(chunk, text) => {
                 first_token_us.get_or_insert_with(|| elapsed_us(&self.stopwatch));
                 charge.tokens += 1;
-                lead.push(text);
+                match relayed {
+                    Some(_) => lead.push(&Relayed::Chunk(chunk).line()),
+                    None => lead.push(text),
+                }
             }
             // What was said is owed, whoever goes on with it.
             _ if first_token_us.is_some() => {}
             UpstreamEvent::Sent => charge.tokens = claim.work.prompt_tokens,
             UpstreamEvent::Unanswered => charge.tokens = 0,
         });
-        let answer = answer.await?;
+        let completed = answer
+            .await
+            .map_err(|failure| error_of(failure, relayed.map(|_| lead)))?;
+        let answer = &completed.answer;
         let computed = answer.prompt_tokens.saturating_sub(answer.reused_tokens);
         // A server that tells none leaves the estimate standing.
         if answer.prompt_tokens > 0 {
             charge.tokens = u64::from(computed) + u64::from(answer.completion_tokens);
         }
         let answered_us = elapsed_us(&self.stopwatch);
-        let first_token_us = first_token_us.unwrap_or(answered_us);
+        // Without a stream, all the time is counted as decoding.
+        let decoding_us = first_token_us.unwrap_or(asked_us);
         permit.done(&Spent {
             prompt_tokens: claim.work.prompt_tokens,
-            prefill: Duration::from_micros(first_token_us.saturating_sub(asked_us)),
+            prefill: Duration::from_micros(decoding_us.saturating_sub(asked_us)),
             answer_tokens: answer.completion_tokens.into(),
-            decode: Duration::from_micros(answered_us.saturating_sub(first_token_us)),
+            decode: Duration::from_micros(answered_us.saturating_sub(decoding_us)),
             is_whole: true,
         });
-        Ok(Some((answer, first_token_us)))
+        Ok(Some((completed, first_token_us.unwrap_or(answered_us))))
     }
 
     /// Only the servers know their tokens, and what they have cached: four bytes are taken for one.
@@ -127,6 +145,20 @@ impl RequestContext {
         Work {
             prompt_tokens: u64::try_from(prompt).unwrap_or(u64::MAX),
             answer_tokens: self.answer_tokens_max(),
+        }
+    }
+}
+
+/// The error that ends a flight. The readers of a `relay` get the server's own response first.
+fn error_of(failure: Failure, relay: Option<&Lead>) -> ProcessError {
+    match failure {
+        Failure::Error(error) => error,
+        Failure::Rejected(rejection) => {
+            let reason = rejection.message();
+            if let Some(lead) = relay {
+                lead.push(&Relayed::<()>::Rejection(rejection).line());
+            }
+            ProcessError::Refused { reason }
         }
     }
 }

@@ -8,26 +8,26 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::extract;
-use ultrakv_gateway_core::extract::Document;
+use ultrakv_gateway_core::extract::{Document, RawJson, parse_json};
 use ultrakv_gateway_core::limits::AnswerBy;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
 use super::head::{Chunks, Head};
 use super::parameters::{Parameters, Route};
+use super::relay::relay;
 use super::usage::Usage;
 use super::{check_model, messages};
 use crate::api::events;
 use crate::api::events::{EventWriter, ServerSentEvent, json_event};
 use crate::api::fields::Fields;
-use crate::api::request_head::cache_control;
-use crate::process::{Door, KeepHints, Priority, ProcessEvent, ProcessRequest, Processor};
+use crate::process::{ProcessEvent, Processor};
 
 /// What this route calls the prompt.
 const PROMPT: &str = "messages";
 
 /// A chat completion request. Parameters that are not listed are accepted only at their neutral value, and rejected otherwise.
+/// With `model.servers`, every parameter is passed to the server instead.
 #[derive(Debug, ToSchema)]
 #[expect(
     dead_code,
@@ -50,6 +50,15 @@ pub(crate) struct ChatCompletionRequest {
     /// Nucleus mass, above 0 and at most 1.
     #[schema(default = 1.0)]
     top_p: Option<f64>,
+    /// Draws only among this many of the likeliest tokens; 0 or -1 for all.
+    #[schema(minimum = -1)]
+    top_k: Option<i32>,
+    /// Subtracted from the logit of every token that the response already has.
+    #[schema(minimum = -2.0, maximum = 2.0, default = 0.0)]
+    presence_penalty: Option<f64>,
+    /// Subtracted from a token's logit once for each time that the response has it.
+    #[schema(minimum = -2.0, maximum = 2.0, default = 0.0)]
+    frequency_penalty: Option<f64>,
     /// Makes a sampled response reproducible, and therefore cacheable.
     seed: Option<i64>,
     /// A stop sequence, or a list of up to four.
@@ -134,40 +143,34 @@ pub(super) async fn create(
     caller: Caller,
     AnswerBy(deadline): AnswerBy,
     headers: HeaderMap,
-    extract::Json(Document(body)): extract::Json<Document>,
+    RawJson(body): RawJson,
 ) -> Result<Response, Problem> {
+    if processor.has_servers() {
+        return relay(&processor, &caller, deadline, &headers, Route::Chat, &body).await;
+    }
+    let Document(body) = parse_json(&body)?;
     let mut fields = Fields::of(body)?;
     let conversation = messages::read(&mut fields)?;
     let parameters = Parameters::read(fields, Route::Chat)?;
     check_model(&processor, &parameters.model)?;
     let prompt = processor.conversation(conversation);
     let prompt = prompt.map_err(|error| error.problem(PROMPT))?;
-    let request = ProcessRequest {
-        door: Door::Chat,
-        prompt,
-        sampling: parameters.sampling,
-        session_id: None,
-        priority: Priority::Normal,
-        cache_salt: parameters.cache_salt,
-        cache: cache_control(&headers),
-        hints: KeepHints::default(),
-    };
-    let head = Head::new(&processor, "chatcmpl");
-    if parameters.stream {
-        let stream = processor.open(&caller, request, deadline).await;
-        let stream = stream.map_err(|error| error.problem(PROMPT))?;
-        let (object, include_usage) = ("chat.completion.chunk", parameters.include_usage);
-        return events::answer(
-            stream,
-            Writer(Chunks {
-                head,
-                object,
-                include_usage,
-            }),
-        )
+    let extension = parameters.extension();
+    let request = Route::Chat.request(prompt, parameters.sampling, parameters.cache_salt, &headers);
+    let head = Head::new(&processor, Route::Chat);
+    let stream = processor
+        .open_extended(&caller, request, extension, deadline)
         .await;
+    let stream = stream.map_err(|error| error.problem(PROMPT))?;
+    if parameters.stream {
+        let chunks = Chunks {
+            head,
+            object: Route::Chat.object(true),
+            include_usage: parameters.include_usage,
+        };
+        return events::answer(stream, Writer(chunks), &headers).await;
     }
-    let outcome = processor.run(&caller, request, deadline).await;
+    let outcome = stream.whole().await;
     let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
     let Head {
         id,

@@ -1,33 +1,38 @@
 //! `POST /v1/completions`: continues a prompt given as text or token ids.
 
+use std::iter::Enumerate;
+use std::vec;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
+use futures::{StreamExt, stream};
 use serde::Serialize;
 use serde_json::{Value, json};
+use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::extract;
-use ultrakv_gateway_core::extract::Document;
+use ultrakv_gateway_core::extract::{Document, RawJson, parse_json};
 use ultrakv_gateway_core::limits::AnswerBy;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
 use super::head::{Chunks, Head};
 use super::parameters::{Parameters, Route};
+use super::relay::relay;
 use super::usage::Usage;
 use super::{check_model, prompt};
 use crate::api::events;
-use crate::api::events::{EventWriter, ServerSentEvent, json_event};
+use crate::api::events::{ServerSentEvent, json_event};
 use crate::api::fields::Fields;
-use crate::api::request_head::cache_control;
-use crate::process::{Door, KeepHints, Priority, ProcessEvent, ProcessRequest, Processor};
+use crate::process::{ProcessError, ProcessEvent, ProcessStream, Processor, Prompt};
 
 /// What this route calls the prompt.
 const PROMPT: &str = "prompt";
 
 /// A completion request. Parameters that are not listed are accepted only at their neutral value, and rejected otherwise.
+/// With `model.servers`, every parameter is passed to the server instead.
 #[derive(Debug, ToSchema)]
 #[expect(
     dead_code,
@@ -36,7 +41,7 @@ const PROMPT: &str = "prompt";
 pub(crate) struct CompletionRequest {
     /// The model, as `/v1/models` names it.
     model: String,
-    /// The text to continue, or its token ids, or a list of exactly one of either.
+    /// The text to continue, its token ids, or a list of up to 128 of either.
     #[schema(value_type = String, example = "Once upon a time")]
     prompt: Value,
     /// The maximum number of tokens to generate.
@@ -48,6 +53,15 @@ pub(crate) struct CompletionRequest {
     /// Nucleus mass, above 0 and at most 1.
     #[schema(default = 1.0)]
     top_p: Option<f64>,
+    /// Draws only among this many of the likeliest tokens; 0 or -1 for all.
+    #[schema(minimum = -1)]
+    top_k: Option<i32>,
+    /// Subtracted from the logit of every token that the response already has.
+    #[schema(minimum = -2.0, maximum = 2.0, default = 0.0)]
+    presence_penalty: Option<f64>,
+    /// Subtracted from a token's logit once for each time that the response has it.
+    #[schema(minimum = -2.0, maximum = 2.0, default = 0.0)]
+    frequency_penalty: Option<f64>,
     /// Makes a sampled response reproducible, and therefore cacheable.
     seed: Option<i64>,
     /// A stop sequence, or a list of up to four.
@@ -75,7 +89,7 @@ pub(crate) struct Completion {
     created: u64,
     /// The model that generated it.
     model: String,
-    /// One choice.
+    /// One choice for each prompt.
     choices: Vec<CompletionChoice>,
     /// Token usage.
     usage: Usage,
@@ -86,8 +100,8 @@ pub(crate) struct Completion {
 /// The choice.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct CompletionChoice {
-    /// Always 0.
-    index: u32,
+    /// The position of its prompt.
+    index: usize,
     /// The generated text, without the prompt.
     text: String,
     /// Always null: log probabilities are not offered.
@@ -120,89 +134,164 @@ pub(super) async fn create(
     caller: Caller,
     AnswerBy(deadline): AnswerBy,
     headers: HeaderMap,
-    extract::Json(Document(body)): extract::Json<Document>,
+    RawJson(body): RawJson,
 ) -> Result<Response, Problem> {
-    let mut fields = Fields::of(body)?;
-    let prompt = prompt::read(&mut fields)?;
-    let parameters = Parameters::read(fields, Route::Completion)?;
-    check_model(&processor, &parameters.model)?;
-    let request = ProcessRequest {
-        door: Door::Completion,
-        prompt,
-        sampling: parameters.sampling,
-        session_id: None,
-        priority: Priority::Normal,
-        cache_salt: parameters.cache_salt,
-        cache: cache_control(&headers),
-        hints: KeepHints::default(),
-    };
-    let head = Head::new(&processor, "cmpl");
-    if parameters.stream {
-        let stream = processor.open(&caller, request, deadline).await;
-        let stream = stream.map_err(|error| error.problem(PROMPT))?;
-        let (object, include_usage) = ("text_completion", parameters.include_usage);
-        return events::answer(
-            stream,
-            Writer(Chunks {
-                head,
-                object,
-                include_usage,
-            }),
+    if processor.has_servers() {
+        return relay(
+            &processor,
+            &caller,
+            deadline,
+            &headers,
+            Route::Completion,
+            &body,
         )
         .await;
     }
-    let outcome = processor.run(&caller, request, deadline).await;
-    let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
-    let Head {
-        id,
-        created,
-        model,
-        system_fingerprint,
-    } = head;
-    let choice = CompletionChoice {
-        index: 0,
-        text: outcome.answer.text.clone(),
-        logprobs: None,
-        finish_reason: outcome.answer.finish.name(),
+    let Document(body) = parse_json(&body)?;
+    let mut fields = Fields::of(body)?;
+    let prompts = prompt::read(&mut fields)?;
+    let parameters = Parameters::read(fields, Route::Completion)?;
+    check_model(&processor, &parameters.model)?;
+    let head = Head::new(&processor, Route::Completion);
+    let batch = Batch {
+        processor,
+        caller,
+        parameters,
+        headers,
     };
+    if batch.parameters.stream {
+        return batch.stream(prompts, head, deadline).await;
+    }
+    let (mut choices, mut usage) = (Vec::new(), Usage::default());
+    for (index, prompt) in prompts.into_iter().enumerate() {
+        let outcome = async { batch.open(prompt, deadline).await?.whole().await };
+        let outcome = outcome.await.map_err(|error| error.problem(PROMPT))?;
+        usage.add(&outcome);
+        choices.push(CompletionChoice {
+            index,
+            text: outcome.answer.text.clone(),
+            logprobs: None,
+            finish_reason: outcome.answer.finish.name(),
+        });
+    }
     let completion = Completion {
-        id,
-        object: "text_completion",
-        created,
-        model,
-        choices: vec![choice],
-        usage: Usage::of(&outcome),
-        system_fingerprint,
+        id: head.id,
+        object: Route::Completion.object(false),
+        created: head.created,
+        model: head.model,
+        choices,
+        usage,
+        system_fingerprint: head.system_fingerprint,
     };
     Ok(Json(completion).into_response())
 }
 
-/// Writes the chunks of a completion.
-struct Writer(Chunks);
+/// What the prompts of one request have in common. They run one after the other, so each reuses the blocks of those before it.
+struct Batch {
+    processor: Processor,
+    caller: Caller,
+    parameters: Parameters,
+    headers: HeaderMap,
+}
 
-impl Writer {
-    fn choice(&self, text: &str, finish_reason: Option<&str>) -> Event {
-        let choice =
-            json!({"index": 0, "text": text, "logprobs": null, "finish_reason": finish_reason});
-        self.0.choice(&choice)
+impl Batch {
+    async fn open(
+        &self,
+        prompt: Prompt,
+        deadline: Deadline,
+    ) -> Result<ProcessStream, ProcessError> {
+        let Self {
+            processor,
+            caller,
+            parameters,
+            headers,
+        } = self;
+        let request = Route::Completion.request(
+            prompt,
+            parameters.sampling.clone(),
+            parameters.cache_salt.clone(),
+            headers,
+        );
+        processor
+            .open_extended(caller, request, parameters.extension(), deadline)
+            .await
+    }
+
+    /// Responds with the chunks of all prompts, or with the error that comes before the first chunk.
+    async fn stream(
+        self,
+        prompts: Vec<Prompt>,
+        head: Head,
+        deadline: Deadline,
+    ) -> Result<Response, Problem> {
+        let chunks = Chunks {
+            head,
+            object: Route::Completion.object(true),
+            include_usage: self.parameters.include_usage,
+        };
+        let mut state = Streaming {
+            batch: self,
+            prompts: prompts.into_iter().enumerate(),
+            current: None,
+            usage: Usage::default(),
+            chunks,
+            deadline,
+        };
+        let first = state.next().await.map_err(|error| error.problem(PROMPT))?;
+        let rest = stream::unfold(Some(state), async |state| {
+            let mut state = state?;
+            Some(match state.next().await {
+                Ok(Some(event)) => (vec![event], Some(state)),
+                Ok(None) => (state.chunks.end(&state.usage), None),
+                Err(error) => (
+                    vec![json_event(
+                        Event::default(),
+                        &error.problem(PROMPT).openai_body(),
+                    )],
+                    None,
+                ),
+            })
+        });
+        Ok(events::response(
+            stream::iter(first)
+                .chain(rest.flat_map(stream::iter))
+                .map(Ok),
+        ))
     }
 }
 
-impl EventWriter for Writer {
-    const PROMPT: &'static str = PROMPT;
+/// The progress of a streamed request.
+struct Streaming {
+    batch: Batch,
+    prompts: Enumerate<vec::IntoIter<Prompt>>,
+    current: Option<(usize, ProcessStream)>,
+    usage: Usage,
+    chunks: Chunks,
+    deadline: Deadline,
+}
 
-    fn write(&mut self, event: ProcessEvent) -> Vec<Event> {
-        match event {
-            ProcessEvent::Delta(text) => vec![self.choice(&text, None)],
-            ProcessEvent::Done(outcome) => {
-                let mut events = vec![self.choice("", Some(outcome.answer.finish.name()))];
-                events.extend(self.0.end(&Usage::of(&outcome)));
-                events
+impl Streaming {
+    /// The next chunk; `None` after the last prompt's.
+    async fn next(&mut self) -> Result<Option<Event>, ProcessError> {
+        let (index, mut stream) = if let Some(current) = self.current.take() {
+            current
+        } else if let Some((index, prompt)) = self.prompts.next() {
+            (index, self.batch.open(prompt, self.deadline).await?)
+        } else {
+            return Ok(None);
+        };
+        let (text, reason) = match stream.next().await? {
+            ProcessEvent::Delta(text) => {
+                self.current = Some((index, stream));
+                (text, None)
             }
-        }
-    }
-
-    fn fail(&mut self, problem: &Problem) -> Vec<Event> {
-        vec![json_event(Event::default(), &problem.openai_body())]
+            ProcessEvent::Done(outcome) => {
+                self.usage.add(&outcome);
+                (String::new(), Some(outcome.answer.finish.name()))
+            }
+        };
+        let choice =
+            json!({"index": index, "text": text, "logprobs": null, "finish_reason": reason});
+        Ok(Some(self.chunks.choice(&choice)))
     }
 }

@@ -3,6 +3,7 @@
 use axum::response::sse::Event;
 use serde_json::{Value, json};
 
+use super::parameters::Route;
 use super::usage::Usage;
 use crate::api::events::json_event;
 use crate::process::Processor;
@@ -27,8 +28,13 @@ pub(super) struct Chunks {
 }
 
 impl Head {
-    /// The head of a new answer whose id starts with `prefix`.
-    pub(super) fn new(processor: &Processor, prefix: &str) -> Self {
+    /// The head of a new response.
+    pub(super) fn new(processor: &Processor, route: Route) -> Self {
+        let prefix = if route == Route::Chat {
+            "chatcmpl"
+        } else {
+            "cmpl"
+        };
         Self {
             id: format!("{prefix}-{}", uuid::Uuid::now_v7().simple()),
             created: processor.unix_s(),

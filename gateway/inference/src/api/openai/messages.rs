@@ -85,7 +85,7 @@ fn role(fields: &mut Fields) -> Result<ChatRole, Problem> {
     }
 }
 
-/// A text, or a list of text parts that are read one after the other.
+/// A text, or a list of text parts, which are joined by line breaks as in vLLM.
 fn content(fields: &mut Fields) -> Result<String, Problem> {
     let value = fields.required("content")?;
     let parts = match value {
@@ -93,7 +93,7 @@ fn content(fields: &mut Fields) -> Result<String, Problem> {
         Value::Array(parts) if !parts.is_empty() => parts,
         other => return Err(fields.wrong("content", "a string or a list of text parts", &other)),
     };
-    let mut text = String::new();
+    let mut texts = Vec::new();
     for (index, part) in parts.into_iter().enumerate() {
         let place = fields.place(&format!("content[{index}]."));
         let mut part = Fields::nested(part, place)?;
@@ -108,12 +108,12 @@ fn content(fields: &mut Fields) -> Result<String, Problem> {
             other => return Err(part.wrong("type", "\"text\"", &other)),
         }
         match part.required("text")? {
-            Value::String(piece) => text.push_str(&piece),
+            Value::String(piece) => texts.push(piece),
             other => return Err(part.wrong("text", "a string", &other)),
         }
         part.end(&["type", "text"])?;
     }
-    Ok(text)
+    Ok(texts.join("\n"))
 }
 
 fn unsupported(place: String, why: &str) -> Problem {
@@ -147,7 +147,7 @@ mod tests {
         };
         let expected = [
             message(ChatRole::System, "Be brief.", None),
-            message(ChatRole::User, "ab", Some("ann")),
+            message(ChatRole::User, "a\nb", Some("ann")),
             message(ChatRole::Assistant, "c", None),
         ];
         assert_eq!(read, expected);

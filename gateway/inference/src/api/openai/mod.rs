@@ -1,8 +1,9 @@
 //! The `OpenAI`-compatible API: models, chat completions and completions.
 //!
-//! One model is served under one name. Parameters are honoured or rejected, never ignored; see `parameters`. Responses are cached
-//! only if they are reproducible: at temperature 0, or with a seed. The server's outermost middleware converts errors to the
-//! protocol's error object. `usage.prompt_tokens_details.cached_tokens` counts the prompt tokens that were not computed.
+//! One model is served under one name. The embedded engine honours or rejects every parameter (`parameters`); model servers
+//! get them all (`relay`). Responses are cached only if they are reproducible: at temperature 0, or with a seed. The
+//! outermost middleware converts errors to the protocol's error object.
+//! `usage.prompt_tokens_details.cached_tokens` counts the prompt tokens that were not computed.
 //!
 //! # Source
 //! `OpenAI` API reference, "Chat completions", "Completions", "Models"; vLLM's `cache_salt`.
@@ -14,6 +15,7 @@ mod messages;
 mod models;
 mod parameters;
 mod prompt;
+mod relay;
 mod usage;
 
 use axum::extract::FromRef;

@@ -3,11 +3,14 @@
 //! The table of neutral values covers the parameters that clients send by default. Any other name is rejected, with the closest
 //! known name as a suggestion.
 
+use axum::http::HeaderMap;
 use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;
 
 use crate::api::fields::Fields;
-use crate::process::Sampling;
+use crate::api::request_head::cache_control;
+use crate::backend::Filters;
+use crate::process::{Door, Extension, KeepHints, Priority, ProcessRequest, Prompt, Sampling};
 
 /// Stop texts in a request, as in the protocol.
 const STOP_COUNT_MAX: usize = 4;
@@ -20,6 +23,7 @@ const LABEL_CHARS_MAX: usize = 512;
 /// The largest `max_tokens`; the model's context ends an answer earlier.
 const TOKENS_MAX: u32 = 1_000_000;
 const TEMPERATURE_MAX: f64 = 2.0;
+const PENALTY_MAX: f64 = 2.0;
 
 /// Which completion route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +34,48 @@ pub(super) enum Route {
     Completion,
 }
 
+impl Route {
+    /// The name of the field that holds the prompt.
+    pub(super) const fn prompt(self) -> &'static str {
+        match self {
+            Self::Chat => "messages",
+            Self::Completion => "prompt",
+        }
+    }
+
+    /// The `object` of a response or of its chunks.
+    pub(super) const fn object(self, is_chunk: bool) -> &'static str {
+        match (self, is_chunk) {
+            (Self::Chat, false) => "chat.completion",
+            (Self::Chat, true) => "chat.completion.chunk",
+            (Self::Completion, _) => "text_completion",
+        }
+    }
+
+    pub(super) fn request(
+        self,
+        prompt: Prompt,
+        sampling: Sampling,
+        cache_salt: Option<String>,
+        headers: &HeaderMap,
+    ) -> ProcessRequest {
+        ProcessRequest {
+            door: if self == Self::Chat {
+                Door::Chat
+            } else {
+                Door::Completion
+            },
+            prompt,
+            sampling,
+            session_id: None,
+            priority: Priority::Normal,
+            cache_salt,
+            cache: cache_control(headers),
+            hints: KeepHints::default(),
+        }
+    }
+}
+
 /// What both routes are told.
 #[derive(Debug, PartialEq)]
 pub(super) struct Parameters {
@@ -37,6 +83,7 @@ pub(super) struct Parameters {
     pub(super) model: String,
     /// How to sample.
     pub(super) sampling: Sampling,
+    filters: Filters,
     /// Whether to stream.
     pub(super) stream: bool,
     /// Whether the stream ends with a chunk of usage figures.
@@ -85,10 +132,8 @@ const fn completion(name: &'static str, only: &'static str, accepted: fn(&Value)
 }
 
 /// What clients send by habit. `null` is always accepted and not repeated here.
-const NO_OPS: [NoOp; 30] = [
+const NO_OPS: [NoOp; 28] = [
     both("n", "1", is_one),
-    both("presence_penalty", "0", is_zero),
-    both("frequency_penalty", "0", is_zero),
     both("logit_bias", "null or {}", is_empty),
     both(
         "user",
@@ -100,17 +145,31 @@ const NO_OPS: [NoOp; 30] = [
         "a label of at most 512 characters, which is not used",
         is_label,
     ),
-    both("service_tier", "\"auto\" or \"default\"", |it| {
-        is_any(it, &["auto", "default"])
-    }),
-    both("store", "false", is_false),
-    both("metadata", "null or {}", is_empty),
+    both("service_tier", "a label, which is not used", is_label),
+    both(
+        "store",
+        "true or false; nothing is logged either way",
+        Value::is_boolean,
+    ),
+    both("metadata", "an object, which is not used", Value::is_object),
+    both(
+        "prompt_cache_key",
+        "a label of at most 512 characters, which is not used",
+        is_label,
+    ),
+    both(
+        "prompt_cache_retention",
+        "a label, which is not used",
+        is_label,
+    ),
     both("kv_transfer_params", "null", |_| false),
     chat("logprobs", "false", is_false),
     chat("top_logprobs", "null", |_| false),
     chat("tools", "null or []", is_empty),
-    chat("tool_choice", "\"none\"", |it| is_any(it, &["none"])),
-    chat("parallel_tool_calls", "true", |it| it == &Value::Bool(true)),
+    chat("tool_choice", "\"none\" or \"auto\"", |it| {
+        is_any(it, &["none", "auto"])
+    }),
+    chat("parallel_tool_calls", "true or false", Value::is_boolean),
     chat("functions", "null or []", is_empty),
     chat("function_call", "\"none\"", |it| is_any(it, &["none"])),
     chat("response_format", "{\"type\": \"text\"}", is_text_format),
@@ -122,24 +181,17 @@ const NO_OPS: [NoOp; 30] = [
     chat("reasoning_effort", "null", |_| false),
     chat("verbosity", "null", |_| false),
     chat("web_search_options", "null", |_| false),
-    chat(
-        "prompt_cache_key",
-        "null; use cache_salt to separate callers",
-        |_| false,
-    ),
     completion("logprobs", "null", |_| false),
     completion("echo", "false", is_false),
     completion("best_of", "1", is_one),
     completion("suffix", "null", |_| false),
-    completion(
-        "prompt_cache_key",
-        "null; use cache_salt to separate callers",
-        |_| false,
-    ),
 ];
 
 /// What is honoured, for suggestions.
-const HONOURED: [&str; 13] = [
+const HONOURED: [&str; 16] = [
+    "top_k",
+    "presence_penalty",
+    "frequency_penalty",
     "model",
     "messages",
     "prompt",
@@ -161,10 +213,7 @@ impl Parameters {
     /// # Errors
     /// 400 naming the parameter that is wrong, unsupported or unknown.
     pub(super) fn read(mut fields: Fields, route: Route) -> Result<Self, Problem> {
-        let model = match fields.required("model")? {
-            Value::String(model) => model,
-            other => return Err(fields.wrong("model", "a string", &other)),
-        };
+        let model = model(&mut fields)?;
         let temperature = fields.number("temperature", 0.0, TEMPERATURE_MAX)?;
         let sampling = Sampling {
             tokens_max: tokens_max(&mut fields, route)?,
@@ -175,7 +224,8 @@ impl Parameters {
         };
         let stream = fields.flag("stream")?.unwrap_or(false);
         let include_usage = stream_options(&mut fields, stream)?;
-        let cache_salt = fields.label("cache_salt", SALT_CHARS_MAX)?;
+        let cache_salt = cache_salt(&mut fields)?;
+        let filters = filters(&mut fields)?;
         refuse_meaningful(&mut fields, route)?;
         refuse_unknown(&fields, route)?;
         Ok(Self {
@@ -184,8 +234,47 @@ impl Parameters {
             stream,
             include_usage,
             cache_salt,
+            filters,
         })
     }
+
+    pub(super) fn extension(&self) -> Extension {
+        if self.filters == Filters::default() {
+            Extension::None
+        } else {
+            Extension::Filters(self.filters)
+        }
+    }
+}
+
+pub(super) fn model(fields: &mut Fields) -> Result<String, Problem> {
+    match fields.required("model")? {
+        Value::String(model) => Ok(model),
+        other => Err(fields.wrong("model", "a string", &other)),
+    }
+}
+
+pub(super) fn cache_salt(fields: &mut Fields) -> Result<Option<String>, Problem> {
+    fields.label("cache_salt", SALT_CHARS_MAX)
+}
+
+fn filters(fields: &mut Fields) -> Result<Filters, Problem> {
+    // As in vLLM, -1 and 0 both mean all tokens.
+    let top_k = match fields.take("top_k").filter(|value| *value != -1) {
+        None => 0,
+        Some(value) => {
+            let count = value.as_u64().and_then(|count| u32::try_from(count).ok());
+            count.ok_or_else(|| {
+                fields.wrong("top_k", "a whole number, or -1 for all tokens", &value)
+            })?
+        }
+    };
+    let mut penalty = |name| fields.number(name, -PENALTY_MAX, PENALTY_MAX);
+    Ok(Filters {
+        top_k,
+        presence_penalty: penalty("presence_penalty")?.unwrap_or(0.0),
+        frequency_penalty: penalty("frequency_penalty")?.unwrap_or(0.0),
+    })
 }
 
 /// `max_tokens`, or in chats its newer name; both only when they agree.
@@ -280,10 +369,6 @@ fn is_one(value: &Value) -> bool {
     value.as_u64() == Some(1)
 }
 
-fn is_zero(value: &Value) -> bool {
-    value.as_f64() == Some(0.0)
-}
-
 fn is_false(value: &Value) -> bool {
     value == &Value::Bool(false)
 }
@@ -347,7 +432,8 @@ mod tests {
     fn what_clients_send_by_habit_is_accepted_where_it_means_nothing() {
         let accepted = json!({
             "n": 1, "presence_penalty": 0, "frequency_penalty": 0.0, "logit_bias": {},
-            "user": "someone", "store": false, "metadata": null, "service_tier": "auto",
+            "user": "someone", "store": true, "metadata": {"a": "b"}, "service_tier": "priority",
+            "prompt_cache_key": "thread-7", "top_k": -1,
             "kv_transfer_params": null,
         });
         for route in [Route::Chat, Route::Completion] {
@@ -370,32 +456,19 @@ mod tests {
     fn what_would_mean_something_is_refused_by_name() {
         let rows = [
             (Route::Chat, json!({"n": 2}), "n"),
-            (
-                Route::Chat,
-                json!({"presence_penalty": 0.5}),
-                "presence_penalty",
-            ),
-            (
-                Route::Chat,
-                json!({"frequency_penalty": -1}),
-                "frequency_penalty",
-            ),
             (Route::Chat, json!({"logprobs": true}), "logprobs"),
             (Route::Chat, json!({"top_logprobs": 0}), "top_logprobs"),
             (Route::Chat, json!({"logit_bias": {"1": 5}}), "logit_bias"),
             (Route::Chat, json!({"tools": [{}]}), "tools"),
-            (Route::Chat, json!({"tool_choice": "auto"}), "tool_choice"),
+            (
+                Route::Chat,
+                json!({"tool_choice": "required"}),
+                "tool_choice",
+            ),
             (
                 Route::Chat,
                 json!({"response_format": {"type": "json_object"}}),
                 "response_format",
-            ),
-            (Route::Chat, json!({"store": true}), "store"),
-            (Route::Chat, json!({"metadata": {"a": "b"}}), "metadata"),
-            (
-                Route::Chat,
-                json!({"service_tier": "priority"}),
-                "service_tier",
             ),
             (
                 Route::Chat,
@@ -419,7 +492,6 @@ mod tests {
                 "max_completion_tokens",
             ),
             (Route::Completion, json!({"tools": []}), "tools"),
-            (Route::Completion, json!({"top_k": 5}), "top_k"),
         ];
         for (route, extra, name) in rows {
             let problem = read(with(&extra), route).unwrap_err();
@@ -435,6 +507,8 @@ mod tests {
         let rows = [
             (json!({"temperature": 2.1}), "temperature"),
             (json!({"top_p": 0}), "top_p"),
+            (json!({"top_k": -2}), "top_k"),
+            (json!({"presence_penalty": 2.5}), "presence_penalty"),
             (json!({"max_tokens": 0}), "max_tokens"),
             (
                 json!({"max_tokens": 4, "max_completion_tokens": 5}),

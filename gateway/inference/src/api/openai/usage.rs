@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use crate::process::ProcessOutcome;
 
 /// The token usage of a request.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub(crate) struct Usage {
     /// Tokens of the prompt.
     prompt_tokens: u32,
@@ -19,7 +19,7 @@ pub(crate) struct Usage {
 }
 
 /// Details of the prompt tokens.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub(crate) struct PromptTokensDetails {
     /// Prompt tokens that did not have to be computed.
     cached_tokens: u32,
@@ -27,16 +27,20 @@ pub(crate) struct PromptTokensDetails {
 
 impl Usage {
     pub(super) fn of(outcome: &ProcessOutcome) -> Self {
-        let answer = &outcome.answer;
-        Self {
-            prompt_tokens: answer.prompt_tokens,
-            completion_tokens: answer.completion_tokens,
-            total_tokens: answer
-                .prompt_tokens
-                .saturating_add(answer.completion_tokens),
-            prompt_tokens_details: PromptTokensDetails {
-                cached_tokens: outcome.reused_tokens,
-            },
-        }
+        let mut usage = Self::default();
+        usage.add(outcome);
+        usage
+    }
+
+    pub(super) fn add(&mut self, outcome: &ProcessOutcome) {
+        let details = &mut self.prompt_tokens_details;
+        details.cached_tokens = details.cached_tokens.saturating_add(outcome.reused_tokens);
+        self.prompt_tokens = self
+            .prompt_tokens
+            .saturating_add(outcome.answer.prompt_tokens);
+        self.completion_tokens = self
+            .completion_tokens
+            .saturating_add(outcome.answer.completion_tokens);
+        self.total_tokens = self.prompt_tokens.saturating_add(self.completion_tokens);
     }
 }

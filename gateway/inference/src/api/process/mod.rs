@@ -105,7 +105,7 @@ async fn process(
             asked,
             model: processor.model().clone(),
         };
-        return events::answer(stream, writer).await;
+        return events::answer(stream, writer, &headers).await;
     }
     let outcome = stream
         .whole()

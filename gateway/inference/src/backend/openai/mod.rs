@@ -1,25 +1,34 @@
 //! A backend over one or more external `OpenAI`-compatible servers that serve the same model.
 //!
-//! A prompt goes to the server that has seen its longest prefix. If that server is down, or fails before it has produced text,
-//! the next one is tried, and after a pause all of them again. Once text has been streamed to the caller, another server may take
-//! over only if the request is deterministic, and only while its output matches that text. The text and token counts are the
-//! server's own.
+//! A prompt goes to the server that has seen its longest prefix. If that server fails, the next one is tried, and after a pause
+//! all of them again. [`progress`] decides whether a response that has begun can continue elsewhere.
+//!
+//! A request can make a healthy server fail, so a failure counts for the circuit breaker only if a probe confirms it.
 
 mod affinity;
+mod attempt;
+mod chunks;
+mod progress;
+mod request;
 #[cfg(test)]
 mod tests;
 mod wire;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::http::{Method, header};
 use parking_lot::Mutex;
-use ultrakv_actors::clock::Deadline;
+use serde_json::Value;
 use ultrakv_config::ModelSettings;
-use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Reply, Target};
+use ultrakv_gateway_core::outbound::{Outbound, OutboundError, Target};
 
 use self::affinity::{PrefixMap, ServerStatus, beginnings};
-use self::wire::{ReadError, Reader};
+use self::attempt::{Attempt, AttemptError, Response, probe};
+use self::chunks::choices;
+pub(crate) use self::chunks::chunks_of;
+use self::progress::Progress;
+pub(crate) use self::request::RawRequest;
+pub(crate) use self::wire::Rejection;
 use super::ModelCard;
 use crate::process::{Answer, Finish, ProcessError, Prompt, Sampling};
 
@@ -44,6 +53,8 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) sampling: &'a Sampling,
     /// A name for who may share prefixes with whom, which tells nothing else.
     pub(crate) salt: &'a str,
+    /// The client's own request, if it is relayed. Then `prompt` and `sampling` only guide routing and retries.
+    pub(crate) relayed: Option<&'a RawRequest>,
 }
 
 /// Progress of a request to the model servers.
@@ -52,16 +63,24 @@ pub(crate) enum UpstreamEvent<'a> {
     Sent,
     /// That one did not answer, or broke off.
     Unanswered,
-    /// More text: every piece once, in order.
-    Text(&'a str),
+    /// The next chunk of the response, with the new text of its first choice.
+    Chunk(&'a Value, &'a str),
 }
 
-/// Why a server did not respond.
-enum AttemptError {
-    /// Another one may.
-    Next,
-    /// None would, or none may.
-    Final(ProcessError),
+/// A server's response.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Completed {
+    /// For a relayed request, its text is the whole response as JSON.
+    pub(crate) answer: Answer,
+    /// Whether every choice ended normally, so that the response may be cached.
+    pub(crate) is_cacheable: bool,
+}
+
+/// Why no server gave a response.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    Rejected(Rejection),
+    Error(ProcessError),
 }
 
 impl Servers {
@@ -99,183 +118,176 @@ impl Servers {
         &self.card
     }
 
-    /// Has a prompt answered, and tells what is heard meanwhile. Dropping the future ends the generation.
+    /// Gets a response from one of the servers, and reports progress meanwhile. Dropping the future ends the generation.
     pub(crate) async fn answer(
         &self,
-        asked: UpstreamRequest<'_>,
-        heard: impl FnMut(UpstreamEvent<'_>) + Send,
-    ) -> Result<Answer, ProcessError> {
-        let salt = self.salted.then_some(asked.salt);
-        let (route, body) = wire::request((&self.card.name, salt), asked.prompt, asked.sampling);
-        let beginnings = beginnings(digest(asked.salt.as_bytes()), &text_of(asked.prompt));
-        let mut told = EmittedText {
-            text: String::new(),
-            read: 0,
-            heard,
-        };
+        request: UpstreamRequest<'_>,
+        mut report: impl FnMut(UpstreamEvent<'_>) + Send,
+    ) -> Result<Completed, Failure> {
+        let attempt = self.attempt(request);
+        let beginnings = beginnings(digest(request.salt.as_bytes()), &text_of(request.prompt));
+        let mut progress = Progress::default();
+        let mut probed = BTreeSet::new();
         for round in 0..ROUNDS_MAX {
             if round > 0 {
                 tokio::time::sleep(ROUND_PAUSE * round).await;
             }
-            for index in self.order(&beginnings) {
-                let Some(target) = self.targets.get(index) else {
-                    continue;
-                };
-                let path = path(target, route);
-                let call = Call::new(Method::POST, path, Deadline::NEVER).json(&body);
-                told.read = 0;
-                (told.heard)(UpstreamEvent::Sent);
-                let answered = ask(target, &call, &mut told).await;
-                if answered.is_err() {
-                    (told.heard)(UpstreamEvent::Unanswered);
-                }
-                match answered {
-                    Ok(answer) => {
+            let (mut last, mut is_transient) = (None, false);
+            for (index, target) in self.order(&beginnings) {
+                report(UpstreamEvent::Sent);
+                let emit =
+                    |chunk: &Value| report(UpstreamEvent::Chunk(chunk, progress::text_of(chunk)));
+                let error = match attempt.run(target, &mut progress, emit).await {
+                    Ok(response) => {
+                        target.judge(true);
                         self.places.lock().note(&beginnings, index);
-                        return Ok(answer);
+                        return completed(response, attempt.is_relayed);
                     }
-                    Err(AttemptError::Final(error)) => return Err(error),
-                    Err(AttemptError::Next) if told.text.is_empty() => {}
-                    Err(AttemptError::Next) if asked.sampling.is_reproducible() => {}
-                    Err(AttemptError::Next) => return Err(ProcessError::Lost),
+                    Err(error) => error,
+                };
+                report(UpstreamEvent::Unanswered);
+                let rejection = judge(target, error, || probed.insert(index)).await?;
+                if !progress.resume(request.sampling.is_reproducible()) {
+                    let rejection = rejection.filter(|_| attempt.is_relayed);
+                    return Err(
+                        rejection.map_or(Failure::Error(ProcessError::Lost), Failure::Rejected)
+                    );
                 }
+                is_transient |= rejection
+                    .as_ref()
+                    .is_none_or(|rejection| rejection.status >= 500);
+                last = rejection
+                    .filter(|rejection| (400..=500).contains(&rejection.status))
+                    .or(last);
+            }
+            if let Some(rejection) =
+                last.filter(|_| attempt.is_relayed && (!is_transient || round + 1 == ROUNDS_MAX))
+            {
+                return Err(Failure::Rejected(rejection));
             }
         }
-        Err(ProcessError::ServersAway)
+        Err(Failure::Error(ProcessError::ServersAway))
     }
 
-    fn order(&self, beginnings: &[u64]) -> Vec<usize> {
+    fn attempt(&self, request: UpstreamRequest<'_>) -> Attempt {
+        let built;
+        let raw = if let Some(relayed) = request.relayed {
+            relayed
+        } else {
+            built = RawRequest::of(&self.card.name, request.prompt, request.sampling);
+            &built
+        };
+        Attempt {
+            route: if raw.is_chat {
+                "chat/completions"
+            } else {
+                "completions"
+            },
+            body: raw.body(self.salted.then_some(request.salt)).into(),
+            is_stream: raw.is_stream(),
+            is_relayed: request.relayed.is_some(),
+        }
+    }
+
+    fn order(&self, beginnings: &[u64]) -> Vec<(usize, &Target)> {
         let standing = |target: &Target| ServerStatus {
             available: target.is_available(),
             in_progress: target.in_progress(),
         };
         let servers: Vec<ServerStatus> = self.targets.iter().map(standing).collect();
-        self.places.lock().order(beginnings, &servers)
+        let order = self.places.lock().order(beginnings, &servers);
+        order
+            .into_iter()
+            .filter_map(|index| Some((index, self.targets.get(index)?)))
+            .collect()
     }
 }
 
-/// The text passed to the caller so far, from one server or several.
-struct EmittedText<F> {
-    text: String,
-    /// How much of it the present server has said.
-    read: usize,
-    heard: F,
-}
-
-impl<F: FnMut(UpstreamEvent<'_>)> EmittedText<F> {
-    /// Takes the present server's next piece; false when it says something else than was handed out.
-    fn take(&mut self, piece: &str) -> bool {
-        let known = self.text.get(self.read..).unwrap_or_default();
-        let common = known.len().min(piece.len());
-        if known.as_bytes().get(..common) != piece.as_bytes().get(..common) {
-            return false;
-        }
-        self.read += piece.len();
-        let new = piece.get(common..).unwrap_or_default();
-        if !new.is_empty() {
-            self.text.push_str(new);
-            (self.heard)(UpstreamEvent::Text(new));
-        }
-        true
-    }
-}
-
-/// Asks one server, and reads its answer to the end.
-async fn ask(
+/// Reports a failed attempt to the circuit breaker, at most once for a request. Fails if no other server would do better.
+async fn judge(
     target: &Target,
-    call: &Call,
-    told: &mut EmittedText<impl FnMut(UpstreamEvent<'_>)>,
-) -> Result<Answer, AttemptError> {
-    let next = |error: OutboundError| match error {
-        OutboundError::TooLong { .. } => {
-            tracing::error!(%error, "a model server's response exceeds the size limit");
-            AttemptError::Final(ProcessError::Lost)
-        }
-        _ => AttemptError::Next,
+    error: AttemptError,
+    is_first: impl FnOnce() -> bool,
+) -> Result<Option<Rejection>, Failure> {
+    let rejection = match error {
+        AttemptError::Lost => return Err(Failure::Error(ProcessError::Lost)),
+        AttemptError::Unsent => return Ok(None),
+        AttemptError::Broken => None,
+        AttemptError::Rejected(rejection) => Some(rejection),
     };
-    let mut reply = target.call_once(call).await.map_err(next)?;
-    if !reply.status.is_success() {
-        return Err(refused(target, reply).await);
+    let status = rejection.as_ref().map(|rejection| rejection.status);
+    if status.is_some_and(|status| status < 500) {
+        target.judge(true);
+    } else if is_first() {
+        // llama.cpp responds with 500 to a conversation that its template refuses.
+        target.judge(probe(target).await.unwrap_or(status == Some(500)));
     }
-    let kind = reply.headers.get(header::CONTENT_TYPE);
-    let streams = kind.is_none_or(|kind| !kind.as_bytes().starts_with(b"application/json"));
-    let mut reader = Reader::default();
-    if streams {
-        while let Some(bytes) = reply.next().await.map_err(next)? {
-            let text = reader
-                .read(&bytes)
-                .map_err(|wrong| failed(target, &wrong))?;
-            if !told.take(&text) {
-                return Err(other(target));
-            }
+    match rejection {
+        // The other 4xx statuses can be particular to one server.
+        Some(rejection) if matches!(rejection.status, 400 | 402 | 405..=407 | 409..=428 | 430..=499) => {
+            Err(Failure::Rejected(rejection))
         }
+        rejection => {
+            let reason = rejection.as_ref().map(Rejection::message);
+            tracing::warn!(
+                server = target.name(),
+                status,
+                reason,
+                "a model server failed"
+            );
+            Ok(rejection)
+        }
+    }
+}
+
+fn completed(
+    Response {
+        body,
+        is_terminated,
+    }: Response,
+    is_relayed: bool,
+) -> Result<Completed, Failure> {
+    let count = |pointer| {
+        body.pointer(pointer)
+            .and_then(Value::as_u64)
+            .and_then(|count| u32::try_from(count).ok())
+            .unwrap_or(0)
+    };
+    let reasons: Vec<_> = choices(&body)
+        .iter()
+        .map(|choice| choice.get("finish_reason").and_then(Value::as_str))
+        .collect();
+    let text = if is_relayed {
+        body.to_string()
+    } else if reasons.contains(&Some("content_filter")) {
+        let reason = "its content filter ended the response".to_owned();
+        return Err(Failure::Error(ProcessError::Refused { reason }));
     } else {
-        let whole = reply.whole().await.map_err(next)?;
-        let text = reader
-            .whole(&whole)
-            .map_err(|wrong| failed(target, &wrong))?;
-        if !told.take(&text) {
-            return Err(other(target));
-        }
-    }
-    // A connection may end as if all were said: only the server's word for it counts.
-    if reader.finish.is_none() && !reader.done {
-        return Err(failed(target, &ReadError::Form));
-    }
-    let usage = reader.usage.unwrap_or_default();
-    Ok(Answer {
-        text: told.text.clone(),
-        prompt_tokens: usage.prompt_tokens,
-        completion_tokens: usage.completion_tokens,
-        finish: reader.finish.unwrap_or(Finish::Stop),
-        reused_tokens: usage.cached_tokens(),
+        let text = body
+            .pointer("/choices/0/message/content")
+            .and_then(Value::as_str);
+        text.unwrap_or_else(|| progress::text_of(&body)).to_owned()
+    };
+    let is_normal =
+        |reason: &Option<&str>| matches!(reason, Some("stop" | "length" | "tool_calls"));
+    let prompt_tokens = count("/usage/prompt_tokens");
+    Ok(Completed {
+        is_cacheable: is_terminated
+            && !text.is_empty()
+            && !reasons.is_empty()
+            && reasons.iter().all(is_normal),
+        answer: Answer {
+            text,
+            prompt_tokens,
+            completion_tokens: count("/usage/completion_tokens"),
+            finish: if reasons.contains(&Some("length")) {
+                Finish::Length
+            } else {
+                Finish::Stop
+            },
+            reused_tokens: count("/usage/prompt_tokens_details/cached_tokens").min(prompt_tokens),
+        },
     })
-}
-
-/// What an answer without success means: the request's own fault, or this server's.
-async fn refused(target: &Target, reply: Reply) -> AttemptError {
-    let status = reply.status;
-    let body = reply.whole().await.unwrap_or_default();
-    let reason = wire::refusal(&body);
-    if matches!(status.as_u16(), 400 | 413 | 422) {
-        return AttemptError::Final(ProcessError::Refused { reason });
-    }
-    let (name, status) = (target.name(), status.as_u16());
-    tracing::warn!(
-        server = name,
-        status,
-        reason,
-        "a model server rejected the request"
-    );
-    AttemptError::Next
-}
-
-fn failed(target: &Target, wrong: &ReadError) -> AttemptError {
-    tracing::warn!(
-        server = target.name(),
-        ?wrong,
-        "a model server reported an error during its response"
-    );
-    AttemptError::Next
-}
-
-/// Another server goes on differently: what was handed out cannot be taken back.
-fn other(target: &Target) -> AttemptError {
-    let server = target.name();
-    tracing::warn!(
-        server,
-        "could not resume an interrupted response: the next server's text differs"
-    );
-    AttemptError::Final(ProcessError::Lost)
-}
-
-/// Many write the protocol's version into the address of a server, as its clients do.
-fn path(target: &Target, route: &str) -> String {
-    if target.ends_with("/v1") {
-        format!("/{route}")
-    } else {
-        format!("/v1/{route}")
-    }
 }
 
 /// A prompt as bytes of which equal beginnings are equal beginnings to a server.

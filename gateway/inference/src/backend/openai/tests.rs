@@ -159,16 +159,25 @@ async fn ask(
         prompt: &prompt,
         sampling: &sampling,
         salt: "salt",
+        relayed: None,
     };
     let mut said = String::new();
     script.heard.send_replace(0);
     let answer = servers.answer(asked, |heard| {
-        if let UpstreamEvent::Text(text) = heard {
+        if let UpstreamEvent::Chunk(_, text) = heard {
             said.push_str(text);
             script.heard.send_replace(said.len());
         }
     });
-    let answer = answer.await;
+    let answer = answer
+        .await
+        .map(|completed| completed.answer)
+        .map_err(|failure| match failure {
+            Failure::Rejected(rejection) => ProcessError::Refused {
+                reason: rejection.message(),
+            },
+            Failure::Error(error) => error,
+        });
     (answer, said)
 }
 
@@ -239,6 +248,13 @@ async fn a_broken_answer_goes_on_elsewhere_only_where_it_must_be_the_same() {
     script.play(&[broken, Act::Say(&["one more"])]);
     let (answer, said) = ask((&servers, &script), GREEDY).await;
     assert_eq!((answer, said.as_str()), (Err(ProcessError::Lost), "one t"));
+
+    script.play(&[broken, Act::Say(&["one"])]);
+    assert_eq!(
+        ask((&servers, &script), GREEDY).await.0,
+        Err(ProcessError::Lost),
+        "it ends too early"
+    );
 }
 
 #[tokio::test]

@@ -1,0 +1,273 @@
+//! The completion routes in front of model servers: the request goes to a server as it was sent, and its response comes back.
+//!
+//! Only the fields that routing and caching need are read; the server validates the rest. Identifying fields and usage details
+//! that a server leaves out are filled in. A cached or shared response gets a new id, and counts its whole prompt as cached.
+
+use axum::Json;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::sse::Event;
+use axum::response::{IntoResponse, Response};
+use serde_json::{Map, Value, json};
+use ultrakv_actors::clock::Deadline;
+use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::edge::Elsewhere;
+use ultrakv_gateway_core::extract::{Document, parse_json};
+use ultrakv_gateway_core::problem::Problem;
+
+use super::check_model;
+use super::head::Head;
+use super::parameters::{self, Route};
+use crate::api::events::{self, EventWriter, json_event};
+use crate::api::fields::Fields;
+use crate::backend::{RawRequest, Rejection, chunks_of};
+use crate::process::{
+    CacheUse, Extension, ProcessEvent, ProcessOutcome, Processor, Prompt, Relayed, Sampling,
+};
+
+/// The most of a prompt that routing and the estimate of its cost look at; the rest is mostly images.
+const PROMPT_BYTES_MAX: usize = 512 << 10;
+
+pub(super) async fn relay(
+    processor: &Processor,
+    caller: &Caller,
+    deadline: Deadline,
+    headers: &HeaderMap,
+    route: Route,
+    body: &[u8],
+) -> Result<Response, Problem> {
+    let (raw, cache_salt) = read(processor, route, body)?;
+    let is_stream = raw.is_stream();
+    let options: Option<Value> = raw.get("stream_options");
+    let mut writer = Writer {
+        head: Head::new(processor, route),
+        route,
+        include_usage: options
+            .is_some_and(|options| options.get("include_usage") == Some(&json!(true))),
+        is_shared: false,
+        has_chunks: false,
+        is_rejected: false,
+    };
+    let prompt = raw
+        .fields
+        .get(route.prompt())
+        .map_or("", |prompt| prompt.get());
+    let prompt = prompt
+        .get(..prompt.floor_char_boundary(PROMPT_BYTES_MAX))
+        .unwrap_or(prompt);
+    let request = route.request(
+        Prompt::Text(prompt.to_owned()),
+        sampling(&raw),
+        cache_salt,
+        headers,
+    );
+    let problem = |error: crate::process::ProcessError| error.problem(route.prompt());
+    let stream = processor
+        .open_extended(caller, request, Extension::Relay(raw), deadline)
+        .await;
+    let mut stream = stream.map_err(problem)?;
+    writer.is_shared = stream.is_shared();
+    if is_stream {
+        events::keep_flowing(&mut stream, headers);
+    }
+    loop {
+        let event = stream.next().await.map_err(problem)?;
+        match &event {
+            ProcessEvent::Delta(text) => {
+                // A stream that has chunks before its rejection gets that as an event.
+                for record in Relayed::parse(text).take(if is_stream { 1 } else { usize::MAX }) {
+                    if let Relayed::Rejection(rejection) = record {
+                        return Ok(rejected(rejection));
+                    }
+                }
+            }
+            ProcessEvent::Done(outcome) if !is_stream => {
+                return Ok(Json(writer.whole(outcome)).into_response());
+            }
+            ProcessEvent::Done(_) => {}
+        }
+        if is_stream {
+            return Ok(events::response(events::events(event, stream, writer)));
+        }
+    }
+}
+
+/// The request, and the client's salt.
+fn read(
+    processor: &Processor,
+    route: Route,
+    body: &[u8],
+) -> Result<(RawRequest, Option<String>), Problem> {
+    let Document(document) = parse_json(body)?;
+    let mut fields = Fields::of(document)?;
+    fields.required(route.prompt())?;
+    check_model(processor, &parameters::model(&mut fields)?)?;
+    fields.flag("stream")?;
+    let request = RawRequest {
+        is_chat: route == Route::Chat,
+        fields: parse_json(body)?,
+    };
+    Ok((request, parameters::cache_salt(&mut fields)?))
+}
+
+/// As much of the sampling as decides whether the response is reproducible, and how long it may be.
+fn sampling(request: &RawRequest) -> Sampling {
+    let seed = request.get::<serde_json::Number>("seed");
+    Sampling {
+        tokens_max: request
+            .get("max_completion_tokens")
+            .or_else(|| request.get("max_tokens")),
+        temperature: request.get("temperature").unwrap_or(1.0),
+        top_p: 1.0,
+        // To vLLM and llama.cpp, -1 means a random seed.
+        seed: seed.filter(|seed| seed.as_i64() != Some(-1)).map(|_| 0),
+        stop: Vec::new(),
+    }
+}
+
+fn rejected(rejection: Rejection) -> Response {
+    let status = StatusCode::from_u16(rejection.status).unwrap_or(StatusCode::BAD_GATEWAY);
+    let retry_after = rejection
+        .retry_after_s
+        .map(|seconds| [(header::RETRY_AFTER, seconds.to_string())]);
+    (
+        status,
+        retry_after,
+        axum::Extension(Elsewhere),
+        Json(error_body(rejection)),
+    )
+        .into_response()
+}
+
+/// The server's body, with the `error` object and code that clients of this protocol expect.
+fn error_body(rejection: Rejection) -> Value {
+    let message = rejection.message();
+    let Value::Object(mut body) = rejection.body else {
+        return rejection.body;
+    };
+    let error = body
+        .entry("error")
+        .or_insert_with(|| json!({"message": message}));
+    if let Some(error) = error.as_object_mut() {
+        fill(error, "code", "model_refused");
+    }
+    body.into()
+}
+
+/// Sets a field that is missing or null.
+fn fill<'a>(
+    object: &'a mut Map<String, Value>,
+    name: &str,
+    value: impl Into<Value>,
+) -> &'a mut Value {
+    let field = object.entry(name).or_insert(Value::Null);
+    if field.is_null() {
+        *field = value.into();
+    }
+    field
+}
+
+/// Passes a server's response on.
+struct Writer {
+    head: Head,
+    route: Route,
+    include_usage: bool,
+    /// Whether another request computed the response.
+    is_shared: bool,
+    has_chunks: bool,
+    is_rejected: bool,
+}
+
+impl Writer {
+    fn whole(&mut self, outcome: &ProcessOutcome) -> Value {
+        self.is_shared |= outcome.cache == CacheUse::Response;
+        let mut whole: Map<String, Value> =
+            serde_json::from_str(&outcome.answer.text).unwrap_or_default();
+        fill(&mut whole, "usage", Map::new());
+        self.complete(&mut whole, self.route.object(false));
+        whole.into()
+    }
+
+    fn complete(&self, response: &mut Map<String, Value>, object: &str) {
+        if self.is_shared {
+            response.retain(|name, _| name != "id" && name != "created");
+        }
+        fill(response, "id", self.head.id.as_str());
+        fill(response, "created", self.head.created);
+        fill(response, "object", object);
+        fill(response, "model", self.head.model.as_str());
+        fill(
+            response,
+            "system_fingerprint",
+            self.head.system_fingerprint.as_str(),
+        );
+        let Some(Value::Object(usage)) = response.get_mut("usage") else {
+            return;
+        };
+        let [prompt, completion] = ["prompt_tokens", "completion_tokens"]
+            .map(|name| fill(usage, name, 0).as_u64().unwrap_or(0));
+        fill(usage, "total_tokens", prompt.saturating_add(completion));
+        if let Value::Object(details) = fill(usage, "prompt_tokens_details", Map::new()) {
+            let cached = fill(details, "cached_tokens", 0);
+            if self.is_shared {
+                *cached = prompt.into();
+            }
+        }
+    }
+
+    /// The event of a chunk; none for a usage chunk that the client did not ask for.
+    fn chunk(&self, chunk: Value) -> Option<Event> {
+        let Value::Object(mut chunk) = chunk else {
+            return None;
+        };
+        if !self.include_usage {
+            let had_usage = chunk.remove("usage").is_some_and(|usage| usage.is_object());
+            if had_usage
+                && chunk
+                    .get("choices")
+                    .and_then(Value::as_array)
+                    .is_none_or(Vec::is_empty)
+            {
+                return None;
+            }
+        }
+        self.complete(&mut chunk, self.route.object(true));
+        Some(json_event(Event::default(), &chunk))
+    }
+}
+
+impl EventWriter for Writer {
+    const PROMPT: &'static str = "prompt";
+
+    fn write(&mut self, event: ProcessEvent) -> Vec<Event> {
+        let mut events = Vec::new();
+        match event {
+            ProcessEvent::Delta(text) => {
+                for record in Relayed::parse(&text) {
+                    match record {
+                        Relayed::Chunk(chunk) => {
+                            self.has_chunks = true;
+                            events.extend(self.chunk(chunk));
+                        }
+                        Relayed::Rejection(rejection) => {
+                            self.is_rejected = true;
+                            events.push(json_event(Event::default(), &error_body(rejection)));
+                        }
+                    }
+                }
+            }
+            ProcessEvent::Done(outcome) => {
+                if !self.has_chunks {
+                    let chunks = chunks_of(self.whole(&outcome));
+                    events.extend(chunks.into_iter().filter_map(|chunk| self.chunk(chunk)));
+                }
+                events.push(Event::default().data("[DONE]"));
+            }
+        }
+        events
+    }
+
+    fn fail(&mut self, problem: &Problem) -> Vec<Event> {
+        let event = json_event(Event::default(), &problem.openai_body());
+        (!self.is_rejected).then_some(event).into_iter().collect()
+    }
+}

@@ -1,0 +1,143 @@
+//! The body of a request to a model server: a client's own, or one built from a prompt.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Value, json};
+
+use crate::backend::ChatMessage;
+use crate::process::{Prompt, Sampling};
+
+/// A request in `OpenAI`'s protocol. Values stay JSON text, so the order of their keys and the digits of their numbers survive.
+#[derive(Debug)]
+pub(crate) struct RawRequest {
+    pub(crate) is_chat: bool,
+    pub(crate) fields: BTreeMap<String, Box<RawValue>>,
+}
+
+impl RawRequest {
+    /// The streamed request for a prompt of the `process` route or of a service.
+    pub(super) fn of(model: &str, prompt: &Prompt, sampling: &Sampling) -> Self {
+        let is_sampled = sampling.temperature != 0.0;
+        let fields = [
+            ("model", json!(model)),
+            match prompt {
+                Prompt::Text(text) | Prompt::Rendered(text) => ("prompt", json!(text)),
+                Prompt::Tokens(tokens) => ("prompt", json!(tokens)),
+                Prompt::Chat(messages) => ("messages", messages.iter().map(message).collect()),
+            },
+            ("max_tokens", json!(sampling.tokens_max)),
+            ("temperature", json!(sampling.temperature)),
+            ("top_p", json!(is_sampled.then_some(sampling.top_p))),
+            // Engines take a signed seed.
+            (
+                "seed",
+                json!(sampling.seed.filter(|_| is_sampled).map(u64::cast_signed)),
+            ),
+            (
+                "stop",
+                json!(Some(&sampling.stop).filter(|stop| !stop.is_empty())),
+            ),
+            ("stream", json!(true)),
+        ];
+        let fields = fields.into_iter().filter(|(_, value)| !value.is_null());
+        Self {
+            is_chat: matches!(prompt, Prompt::Chat(_)),
+            fields: fields
+                .filter_map(|(name, value)| Some((name.to_owned(), to_raw_value(&value).ok()?)))
+                .collect(),
+        }
+    }
+
+    /// A field, if it is present and has this type. The server judges the others.
+    pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        serde_json::from_str(self.fields.get(name)?.get()).ok()
+    }
+
+    pub(crate) fn is_stream(&self) -> bool {
+        self.get("stream") == Some(true)
+    }
+
+    /// Hashes every field that is not about delivery.
+    pub(crate) fn hash(&self, hasher: &mut blake3::Hasher) {
+        for (name, value) in &self.fields {
+            if !matches!(name.as_str(), "stream" | "stream_options") {
+                for part in [name, value.get()] {
+                    hasher.update(blake3::hash(part.as_bytes()).as_bytes());
+                }
+            }
+        }
+    }
+
+    /// The bytes to send. The only additions are the salt, and a request for a stream's usage, which quotas need.
+    pub(super) fn body(&self, salt: Option<&str>) -> Vec<u8> {
+        let salt = salt.and_then(|salt| to_raw_value(salt).ok());
+        let mut options: serde_json::Map<String, Value> =
+            self.get("stream_options").unwrap_or_default();
+        options.insert("include_usage".to_owned(), json!(true));
+        let options = to_raw_value(&options).ok().filter(|_| self.is_stream());
+        let added = [("cache_salt", &salt), ("stream_options", &options)];
+        let added = added
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value.as_ref()?)));
+        let fields = self
+            .fields
+            .iter()
+            .map(|(name, value)| (name.as_str(), value));
+        serde_json::to_vec(&fields.chain(added).collect::<BTreeMap<_, _>>()).unwrap_or_default()
+    }
+}
+
+fn message(message: &ChatMessage) -> Value {
+    let mut value = json!({"role": message.role.name(), "content": message.content});
+    if let (Some(name), Some(fields)) = (&message.name, value.as_object_mut()) {
+        fields.insert("name".to_owned(), json!(name));
+    }
+    value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::ChatRole;
+
+    #[test]
+    fn a_built_request_has_what_was_asked_and_no_more() {
+        let body = |prompt, sampling, salt| -> Value {
+            serde_json::from_slice(&RawRequest::of("m", &prompt, sampling).body(salt)).unwrap()
+        };
+        let greedy = Sampling {
+            tokens_max: Some(5),
+            temperature: 0.0,
+            top_p: 0.5,
+            seed: Some(7),
+            stop: Vec::new(),
+        };
+        let expected = json!({"model": "m", "prompt": "hello", "max_tokens": 5, "temperature": 0.0,
+            "stream": true, "stream_options": {"include_usage": true}});
+        assert_eq!(
+            body(Prompt::Text("hello".to_owned()), &greedy, None),
+            expected
+        );
+
+        let sampled = Sampling {
+            temperature: 1.0,
+            seed: Some(u64::MAX),
+            stop: vec!["\n".to_owned()],
+            ..greedy.clone()
+        };
+        let message = ChatMessage {
+            role: ChatRole::User,
+            content: "hi".to_owned(),
+            name: None,
+        };
+        let expected = json!({"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 5,
+            "temperature": 1.0, "top_p": 0.5, "seed": -1, "stop": ["\n"], "cache_salt": "s",
+            "stream": true, "stream_options": {"include_usage": true}});
+        assert_eq!(
+            body(Prompt::Chat(vec![message]), &sampled, Some("s")),
+            expected
+        );
+    }
+}

@@ -1,0 +1,73 @@
+"""A scripted OpenAI-compatible server on loopback, for the tests of `model.servers`."""
+
+import json
+import threading
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+USAGE = {"prompt_tokens": 11, "completion_tokens": 5, "total_tokens": 16, "completion_tokens_details": {"reasoning_tokens": 2}}
+
+
+@dataclass
+class Reply:
+    """A JSON response."""
+
+    body: dict
+    status: int = 200
+    headers: dict = field(default_factory=dict)
+
+
+def whole(message, reason="stop", **choice):
+    choice |= {"index": 0, "message": {"role": "assistant"} | message, "finish_reason": reason}
+    return Reply({"id": "own", "object": "chat.completion", "created": 1, "model": "m", "choices": [choice], "usage": USAGE})
+
+
+def chunk(delta, reason=None):
+    choice = {"index": 0, "delta": delta, "finish_reason": reason}
+    return {"id": "own", "object": "chat.completion.chunk", "created": 1, "model": "m", "choices": [choice]}
+
+
+def stream(*deltas, reason="stop"):
+    return [*map(chunk, deltas), chunk({}, reason), chunk({}) | {"choices": [], "usage": USAGE}, "[DONE]"]
+
+
+class ModelServer(ThreadingHTTPServer):
+    """Responds with the next of `replies`: a `Reply`, or an iterable of events. The last one repeats."""
+
+    daemon_threads = True
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.play()
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def play(self, *replies, models_status=200):
+        self.replies, self.bodies, self.models_status = list(replies), [], models_status
+
+
+class Handler(BaseHTTPRequestHandler):
+    def log_message(self, *_):
+        pass
+
+    def do_GET(self):
+        self.respond(Reply({"data": []}, self.server.models_status))
+
+    def do_POST(self):
+        server = self.server
+        server.bodies.append(self.rfile.read(int(self.headers["content-length"])))
+        self.respond(server.replies.pop(0) if len(server.replies) > 1 else server.replies[0])
+
+    def respond(self, reply):
+        is_json = isinstance(reply, Reply)
+        self.send_response(reply.status if is_json else 200)
+        for name, value in (
+            {"content-type": "application/json"} | reply.headers if is_json else {"content-type": "text/event-stream"}
+        ).items():
+            self.send_header(name, value)
+        self.end_headers()
+        if is_json:
+            self.wfile.write(json.dumps(reply.body).encode())
+            return
+        for event in reply:
+            self.wfile.write(f"data: {event if isinstance(event, str) else json.dumps(event)}\n\n".encode())
