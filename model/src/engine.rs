@@ -133,6 +133,13 @@ impl Engine {
         }
     }
 
+    /// A digest of the tokenizer, the chat template and the end tokens. With [`key_inputs`](Self::key_inputs), it identifies
+    /// everything in the model that a response depends on.
+    #[must_use]
+    pub fn text_identity(&self) -> [u8; 32] {
+        self.shared.text.identity
+    }
+
     /// The tokens of a plain prompt, with the special tokens that the model's tokenizer puts around every
     /// text.
     ///

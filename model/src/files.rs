@@ -6,6 +6,7 @@ use std::path::Path;
 
 use crate::config::DecoderConfig;
 use crate::load::{LoadError, read_index};
+use crate::text::Text;
 
 /// What the decoder is like. [`check_config`] tells from it alone whether the engine can be that.
 pub const CONFIG: &str = "config.json";
@@ -16,6 +17,8 @@ pub const TEXT: [(&str, bool); 4] = [
     ("chat_template.jinja", false),
     ("generation_config.json", false),
 ];
+/// Optional: the special tokens of older checkpoints.
+pub const SPECIAL_TOKENS: &str = "special_tokens_map.json";
 /// All weights in one file. Where it is missing, [`WEIGHTS_INDEX`] is read.
 pub const WEIGHTS: &str = "model.safetensors";
 /// Names the files that the weights were cut into; [`shards`] reads them.
@@ -27,6 +30,28 @@ pub const WEIGHTS_INDEX: &str = "model.safetensors.index.json";
 /// The [`LoadError`] that loading the whole folder would end with.
 pub fn check_config(file: &Path) -> Result<(), LoadError> {
     DecoderConfig::read(file).map(drop)
+}
+
+/// Checks a model directory without reading its weights, which only have to exist.
+///
+/// # Errors
+/// The [`LoadError`] that loading would end with.
+pub fn check_folder(folder: &Path) -> Result<(), LoadError> {
+    let config = DecoderConfig::read(&folder.join(CONFIG))?;
+    Text::read(folder, config.vocab)?;
+    let index = folder.join(WEIGHTS_INDEX);
+    if folder.join(WEIGHTS).exists() {
+        return Ok(());
+    }
+    if !index.exists() {
+        let folder = folder.to_owned();
+        return Err(LoadError::NoWeights { folder });
+    }
+    for shard in shards(&index)? {
+        let file = folder.join(shard);
+        std::fs::metadata(&file).map_err(|source| LoadError::Unreadable { file, source })?;
+    }
+    Ok(())
 }
 
 /// The files that an index names, all of them plain names in its own folder.

@@ -5,6 +5,7 @@
 
 mod rope;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> Result<T, LoadError
 }
 
 fn parse_json<T: DeserializeOwned>(file: &Path, bytes: &[u8]) -> Result<T, LoadError> {
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     serde_json::from_slice(bytes).map_err(|source| LoadError::BadJson {
         file: file.to_path_buf(),
         source,
@@ -60,20 +62,21 @@ pub(crate) fn read_bounded(file: &Path, limit: u64) -> Result<Vec<u8>, LoadError
     Ok(bytes)
 }
 
-/// The tokens that end an answer: `generation_config.json` if it says so, else `config.json`.
-pub(crate) fn eos_tokens(folder: &Path) -> Result<Vec<u32>, LoadError> {
-    let generation = folder.join("generation_config.json");
-    for file in [generation, folder.join("config.json")] {
-        if file.exists()
-            && let Some(tokens) = read_json::<RawEos>(&file)?.eos_token_id
-        {
-            return Ok(match tokens {
-                OneOrMany::One(token) => vec![token],
-                OneOrMany::Many(tokens) => tokens,
-            });
+/// The end tokens that `generation_config.json` or `config.json` names. A negative id is a placeholder for none.
+pub(crate) fn eos_tokens(folder: &Path) -> Result<BTreeSet<u32>, LoadError> {
+    let mut ids = Vec::new();
+    let files = ["generation_config.json", "config.json"].map(|name| folder.join(name));
+    for file in files.iter().filter(|file| file.exists()) {
+        match read_json::<RawEos>(file)?.eos_token_id {
+            Some(OneOrMany::One(id)) => ids.push(id),
+            Some(OneOrMany::Many(more)) => ids.extend(more),
+            None => {}
         }
     }
-    Ok(Vec::new())
+    Ok(ids
+        .into_iter()
+        .filter_map(|id| u32::try_from(id).ok())
+        .collect())
 }
 
 #[derive(Deserialize)]
@@ -84,8 +87,8 @@ struct RawEos {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum OneOrMany {
-    One(u32),
-    Many(Vec<u32>),
+    One(i64),
+    Many(Vec<i64>),
 }
 
 /// The fields that the engine reads. Everything else in the file is about training or other runtimes.
@@ -108,11 +111,18 @@ struct Raw {
     rope_theta: Option<f64>,
     rope_scaling: Option<RawRope>,
     rope_parameters: Option<RawRope>,
+    original_max_position_embeddings: Option<f64>,
+    #[serde(default = "sliding_window_default")]
     sliding_window: Option<u64>,
     use_sliding_window: Option<bool>,
     max_window_layers: Option<u64>,
     layer_types: Option<Vec<String>>,
     quantization_config: Option<serde_json::Value>,
+}
+
+/// What Transformers assumes if the field is absent; `null` means no window.
+const fn sliding_window_default() -> Option<u64> {
+    Some(4096)
 }
 
 impl DecoderConfig {
@@ -315,7 +325,16 @@ impl Check {
             .map(|window| self.size("sliding_window", Some(window), limits::CONTEXT))
             .transpose()?;
         match (architecture, &raw.layer_types) {
-            (Architecture::Llama | Architecture::Mistral, _) => Ok(vec![window; layers]),
+            (Architecture::Llama, Some(types)) => {
+                match types.iter().find(|kind| *kind != "full_attention") {
+                    Some(kind) => {
+                        let why = "a llama model has only full_attention layers".to_owned();
+                        Err(self.bad("layer_types", kind, why))
+                    }
+                    None => Ok(vec![None; layers]),
+                }
+            }
+            (Architecture::Llama | Architecture::Mistral, None) => Ok(vec![window; layers]),
             (_, Some(types)) => {
                 if types.len() != layers {
                     let why = format!("it must have {layers} items, one per layer");

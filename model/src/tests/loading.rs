@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::{Engine, EngineOptions, LoadError, ModelSource, ReferenceConfig};
+use crate::config::DecoderConfig;
+use crate::{Engine, EngineOptions, LoadError, ModelSource, ReferenceConfig, files};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -90,6 +91,11 @@ const WRONG_SHAPES: &[Case] = &[
     ("head_dim", "1048576", "model_bad_field"),
     ("rms_norm_eps", "0.0", "model_bad_field"),
     ("rms_norm_eps", "-1e-6", "model_bad_field"),
+    (
+        "layer_types",
+        r#"["full_attention", "sliding_attention"]"#,
+        "model_bad_field",
+    ),
     ("hidden_act", "\"gelu\"", "model_bad_field"),
     ("quantization_config", "{\"bits\": 4}", "model_bad_field"),
     ("model_type", "\"gpt2\"", "model_unsupported_architecture"),
@@ -97,6 +103,11 @@ const WRONG_SHAPES: &[Case] = &[
 ];
 
 const WRONG_ROPES: &[Case] = &[
+    (
+        "rope_parameters",
+        r#"{"full_attention": {"rope_theta": 5e5}}"#,
+        "model_bad_field",
+    ),
     (
         "rope_type",
         r#"{"rope_type": "longrope"}"#,
@@ -197,6 +208,105 @@ fn windows_are_checked_layer_by_layer() {
     let folder = Folder::copy("mistral");
     folder.edit("config.json", |config| config["sliding_window"] = json!(0));
     assert_eq!(folder.error().code(), "model_bad_field");
+}
+
+#[test]
+fn a_mistral_has_the_windows_that_transformers_gives_it() {
+    let folder = Folder::copy("mistral");
+    let windows = || {
+        DecoderConfig::read(&folder.path("config.json"))
+            .unwrap()
+            .windows
+    };
+    folder.edit("config.json", |config| {
+        config["layer_types"] = json!(["full_attention", "sliding_attention"]);
+    });
+    assert_eq!(windows(), [None, Some(24)]);
+    folder.edit("config.json", |config| {
+        config.as_object_mut().unwrap().remove("sliding_window");
+    });
+    assert_eq!(windows(), [None, Some(4096)]);
+    folder.edit("config.json", |config| {
+        config["layer_types"] = Value::Null;
+        config["sliding_window"] = Value::Null;
+    });
+    assert_eq!(windows(), [None, None]);
+}
+
+#[test]
+fn rope_scaling_replaces_rope_parameters_but_never_drops_their_theta() {
+    let rope = |field: &str, value: &Value| {
+        let folder = Folder::copy("mistral");
+        folder.edit("config.json", |config| config[field] = value.clone());
+        DecoderConfig::read(&folder.path("config.json")).map(|config| config.rope)
+    };
+    let mut yarn = json!({"rope_type": "yarn", "factor": 4.0});
+    let error = rope("rope_scaling", &yarn).unwrap_err().to_string();
+    assert!(error.contains(r#"add "rope_theta": 100000"#), "{error}");
+    yarn["rope_theta"] = json!(100_000.0);
+    let scaled = rope("rope_scaling", &yarn).unwrap();
+    assert_eq!(scaled, rope("rope_parameters", &yarn).unwrap());
+    let plain = rope("rope_scaling", &json!({})).unwrap();
+    assert_eq!(plain, rope("rope_scaling", &Value::Null).unwrap());
+    assert_ne!(plain, scaled);
+}
+
+#[test]
+fn every_end_token_that_a_file_names_ends_a_response() {
+    let folder = Folder::copy("mistral");
+    let ends = || {
+        let engine = folder.load().unwrap();
+        Vec::from_iter((0..320).filter(|token| engine.shared.text.ends(*token)))
+    };
+    folder.edit("generation_config.json", |config| {
+        config["eos_token_id"] = json!([7, 8])
+    });
+    folder.edit("config.json", |config| {
+        config["eos_token_id"] = json!([9, -1])
+    });
+    assert_eq!(ends(), [1, 7, 8, 9]);
+    folder.edit("tokenizer_config.json", |config| {
+        config["eos_token"] = Value::Null
+    });
+    assert_eq!(ends(), [7, 8, 9]);
+    let legacy = "\u{feff}{\"eos_token\": {\"content\": \"</s>\"}}";
+    std::fs::write(folder.path(files::SPECIAL_TOKENS), legacy).unwrap();
+    assert_eq!(ends(), [1, 7, 8, 9]);
+}
+
+#[test]
+fn the_text_identity_covers_tokenizer_template_and_end_tokens() {
+    let identity = |folder: &Folder| folder.load().unwrap().text_identity();
+    let original = identity(&Folder::copy("mistral"));
+    assert_eq!(identity(&Folder::copy("mistral")), original);
+    for (file, field, value) in [
+        ("tokenizer.json", "normalizer", json!({"type": "Lowercase"})),
+        ("tokenizer_config.json", "bos_token", json!("</s>")),
+        ("generation_config.json", "eos_token_id", json!(5)),
+    ] {
+        let folder = Folder::copy("mistral");
+        folder.edit(file, |config| config[field] = value);
+        assert_ne!(identity(&folder), original, "{file}");
+    }
+    let folder = Folder::copy("mistral");
+    std::fs::write(folder.path("chat_template.jinja"), "other").unwrap();
+    assert_ne!(identity(&folder), original);
+}
+
+#[test]
+fn checking_a_folder_finds_each_missing_file() {
+    for (name, file) in [
+        ("mistral", "config.json"),
+        ("mistral", "tokenizer.json"),
+        ("mistral", "model.safetensors"),
+        ("llama", "model-00002-of-00003.safetensors"),
+    ] {
+        let folder = Folder::copy(name);
+        files::check_folder(folder.0.path()).unwrap();
+        std::fs::remove_file(folder.path(file)).unwrap();
+        let error = files::check_folder(folder.0.path()).unwrap_err();
+        assert_eq!(error.to_string(), folder.error().to_string());
+    }
 }
 
 #[test]

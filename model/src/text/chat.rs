@@ -1,21 +1,20 @@
 //! Renders chat messages with the checkpoint's own chat template.
 //!
 //! Templates get the same facilities as in Transformers: `raise_exception`, `strftime_now`, an unescaped `tojson`, Python's
-//! string, list and dictionary methods, and the special tokens. The time comes from the options, not from a clock.
+//! string, list and dictionary methods, `{% generation %}` and the special tokens. The time comes from the options, not from a
+//! clock.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
+use chrono::DateTime;
+use chrono::format::StrftimeItems;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::{Environment, Error, ErrorKind, Value};
-use serde::Deserialize;
 
-use super::{json, strftime};
-use crate::config::{read_bounded, read_json};
+use super::chat_files::ChatFiles;
+use super::json;
 use crate::load::LoadError;
 
-/// Largest template file; published ones have a few kilobytes.
-const TEMPLATE_BYTES_MAX: u64 = 4 << 20;
 const TEMPLATE: &str = "chat";
 
 /// One message of a conversation.
@@ -108,7 +107,7 @@ pub(crate) enum Chat {
     /// The checkpoint's template.
     Template {
         environment: Box<Environment<'static>>,
-        special_tokens: BTreeMap<&'static str, String>,
+        special_tokens: BTreeMap<String, String>,
     },
     /// A checkpoint without one.
     None,
@@ -119,85 +118,25 @@ pub(crate) enum Chat {
 #[error("{0}")]
 struct Raised(String);
 
-#[derive(Deserialize, Default)]
-struct RawTokenizerConfig {
-    chat_template: Option<RawTemplates>,
-    bos_token: Option<RawToken>,
-    eos_token: Option<RawToken>,
-    unk_token: Option<RawToken>,
-    pad_token: Option<RawToken>,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum RawTemplates {
-    One(String),
-    Named(Vec<RawTemplate>),
-}
-
-#[derive(Deserialize)]
-struct RawTemplate {
-    name: String,
-    template: String,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum RawToken {
-    Text(String),
-    Object { content: String },
-}
-
 impl Chat {
-    /// Reads a folder's template: `chat_template.jinja` if there is one, else the one named `default`, or
-    /// the only one, in `tokenizer_config.json`.
-    pub(crate) fn read(folder: &Path) -> Result<Self, LoadError> {
-        let config_file = folder.join("tokenizer_config.json");
-        let config: RawTokenizerConfig = if config_file.exists() {
-            read_json(&config_file)?
-        } else {
-            RawTokenizerConfig::default()
-        };
-        let template_file = folder.join("chat_template.jinja");
-        let (file, source) = if template_file.exists() {
-            let bytes = read_bounded(&template_file, TEMPLATE_BYTES_MAX)?;
-            let source = String::from_utf8(bytes).map_err(|error| LoadError::BadTemplate {
-                file: template_file.clone(),
-                why: error.to_string(),
-            })?;
-            (template_file, Some(source))
-        } else {
-            (config_file, default_template(config.chat_template))
-        };
-        let Some(source) = source else {
+    /// Compiles a checkpoint's template.
+    pub(super) fn compile(files: ChatFiles) -> Result<Self, LoadError> {
+        let Some(source) = files.template else {
             return Ok(Self::None);
         };
         let environment = environment()
             .and_then(|mut environment| {
                 environment
-                    .add_template_owned(TEMPLATE, source)
+                    .add_template_owned(TEMPLATE, translate(&source))
                     .map(|()| environment)
             })
             .map_err(|error| LoadError::BadTemplate {
-                file,
+                file: files.template_file,
                 why: format!("{error}"),
             })?;
-        let special_tokens = [
-            ("bos_token", config.bos_token),
-            ("eos_token", config.eos_token),
-            ("unk_token", config.unk_token),
-            ("pad_token", config.pad_token),
-        ];
-        let text = |token| match token {
-            RawToken::Text(text) | RawToken::Object { content: text } => text,
-        };
-        let special_tokens = special_tokens
-            .into_iter()
-            .filter_map(|(name, token)| Some((name, text(token?))))
-            .collect();
         Ok(Self::Template {
             environment: Box::new(environment),
-            special_tokens,
+            special_tokens: files.special_tokens,
         })
     }
 
@@ -232,15 +171,17 @@ impl Chat {
             } => {
                 let mut context: BTreeMap<&str, Value> = special_tokens
                     .iter()
-                    .map(|(name, text)| (*name, Value::from(text)))
+                    .map(|(name, text)| (name.as_str(), Value::from(text)))
                     .collect();
+                // Templates test `tools is not none`, which an undefined value passes.
+                context.extend(["tools", "documents"].map(|name| (name, Value::from(()))));
                 context.insert("messages", messages.iter().map(message_value).collect());
                 context.insert(
                     "add_generation_prompt",
                     Value::from(options.add_generation_prompt),
                 );
                 if let Some(now) = options.now_unix_s {
-                    let format = move |format: &str| strftime::format(now, format);
+                    let format = move |format: &str| strftime(now, format);
                     context.insert("strftime_now", Value::from_function(format));
                 }
                 let rendered = environment
@@ -252,17 +193,34 @@ impl Chat {
     }
 }
 
-fn default_template(templates: Option<RawTemplates>) -> Option<String> {
-    match templates? {
-        RawTemplates::One(template) => Some(template),
-        RawTemplates::Named(mut templates) => {
-            let default = templates
-                .iter()
-                .position(|template| template.name == "default");
-            let index = default.or((templates.len() == 1).then_some(0))?;
-            Some(templates.swap_remove(index).template)
+/// Rewrites a Transformers template for minijinja. Jinja reads every line end as `\n`. A `generation` block, which only marks
+/// text for training, becomes a `with` block, which has the same scope and whitespace rules.
+fn translate(source: &str) -> String {
+    let source = source.replace("\r\n", "\n").replace('\r', "\n");
+    let is_padding = |c: char| c.is_whitespace() || c == '-' || c == '+';
+    let piece = |after_opening: &str| {
+        let tag = after_opening.split_once("%}");
+        match tag.map(|(tag, _)| tag.trim_matches(is_padding)) {
+            Some("generation" | "endgeneration") => after_opening.replacen("generation", "with", 1),
+            _ => after_opening.to_owned(),
         }
-    }
+    };
+    source.split_inclusive("{%").map(piece).collect()
+}
+
+/// Formats a time in UTC. As in Python, unknown codes stay as they are.
+fn strftime(unix_s: i64, format: &str) -> Result<String, Error> {
+    let failed = || {
+        Error::new(
+            ErrorKind::InvalidOperation,
+            "strftime_now cannot format the time",
+        )
+    };
+    let time = DateTime::from_timestamp(unix_s, 0).ok_or_else(failed)?;
+    let formatted = time.format_with_items(StrftimeItems::new_lenient(format));
+    let mut text = String::new();
+    formatted.write_to(&mut text).map_err(|_| failed())?;
+    Ok(text)
 }
 
 /// An environment set up as Transformers sets up its own.
@@ -280,6 +238,10 @@ fn environment() -> Result<Environment<'static>, Error> {
         Err(Error::new(ErrorKind::InvalidOperation, why.clone()).with_source(Raised(why)))
     });
     environment.add_filter("tojson", |value: Value| json::to_json(&value));
+    // minijinja iterates over none; Jinja does not, and templates guard `tools | length` with this test.
+    environment.add_test("iterable", |value: Value| {
+        !value.is_none() && value.try_iter().is_ok()
+    });
     Ok(environment)
 }
 
@@ -322,6 +284,10 @@ mod tests {
         folder
     }
 
+    fn read(folder: &tempfile::TempDir) -> Result<Chat, LoadError> {
+        Chat::compile(ChatFiles::read(folder.path())?)
+    }
+
     fn render(template: &str, options: &ChatOptions) -> Result<String, ChatError> {
         let message = |role: &str, content: &str| ChatMessage {
             role: role.into(),
@@ -332,9 +298,7 @@ mod tests {
             message("system", " Be <brief>. "),
             message("user", "Hi \"you\""),
         ];
-        Chat::read(folder(template).path())
-            .unwrap()
-            .render(&messages, options)
+        read(&folder(template)).unwrap().render(&messages, options)
     }
 
     #[test]
@@ -356,6 +320,46 @@ mod tests {
     }
 
     #[test]
+    fn published_constructs_render_as_in_transformers() {
+        let options = ChatOptions {
+            now_unix_s: Some(1_709_618_400),
+            ..ChatOptions::default()
+        };
+        for (template, expected) in [
+            (
+                "a {%- generation -%} generation {%endgeneration%}\nb",
+                "ageneration b",
+            ),
+            (
+                "{% for m in messages %}\n  {% generation %}\n{{ loop.index }}\n  {% endgeneration %}\n{% endfor %}",
+                "1\n2\n",
+            ),
+            (
+                "{% set x = 1 %}{% generation %}{% set x = 2 %}{% endgeneration %}{{ x }}",
+                "1",
+            ),
+            (
+                "{% if tools is not none or documents is not none %}tools{% endif %}.",
+                ".",
+            ),
+            (
+                "{% if tools is iterable and tools | length > 0 %}tools{% endif %}.",
+                ".",
+            ),
+            (
+                "{% if messages is iterable %}\r\na\r\n{% endif %}\r\nb",
+                "a\nb",
+            ),
+            (
+                "{{ strftime_now('%A, %B %-d, %y %I%p %Q') }}",
+                "Tuesday, March 5, 24 06AM %Q",
+            ),
+        ] {
+            assert_eq!(render(template, &options).unwrap(), expected, "{template}");
+        }
+    }
+
+    #[test]
     fn what_a_template_raises_is_a_refusal_and_what_it_does_wrong_a_failure() {
         let options = ChatOptions::default();
         let refused = render("{{ raise_exception('roles must alternate') }}", &options);
@@ -371,7 +375,7 @@ mod tests {
             Err(ChatError::Empty)
         ));
         assert!(matches!(
-            Chat::read(folder("{% if %}").path()),
+            read(&folder("{% if %}")),
             Err(LoadError::BadTemplate { .. })
         ));
     }
@@ -379,7 +383,7 @@ mod tests {
     #[test]
     fn a_folder_without_a_template_says_so() {
         let folder = tempfile::tempdir().unwrap();
-        let chat = Chat::read(folder.path()).unwrap();
+        let chat = read(&folder).unwrap();
         let message = ChatMessage {
             role: "user".into(),
             content: "x".into(),

@@ -3,10 +3,10 @@
 
 pub(crate) mod bytes;
 mod chat;
+mod chat_files;
 mod json;
 mod stop;
 mod stream;
-mod strftime;
 mod tokenizer;
 
 pub use chat::{ChatError, ChatMessage, ChatOptions};

@@ -1,5 +1,6 @@
 //! A model's tokenizer: the byte-level one, or one from a Hugging Face `tokenizer.json`.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
@@ -7,12 +8,15 @@ use tokenizers::Tokenizer;
 
 use super::bytes::{self, Utf8Guide};
 use super::chat::{Chat, ChatError, ChatMessage, ChatOptions};
+use super::chat_files::ChatFiles;
 use crate::config::{eos_tokens, read_bounded};
 use crate::load::LoadError;
 use crate::sampling::Mask;
 
 /// Largest tokenizer file. Those of the largest vocabularies have about 35 MB.
 const TOKENIZER_BYTES_MAX: u64 = 256 << 20;
+/// Key derivation context of [`Text::identity`].
+const IDENTITY: &str = "ultrakv 2026 model text v1";
 
 /// Why a text has no tokens, or tokens have no text.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +62,9 @@ impl TokenizeError {
 pub(crate) struct Text {
     vocabulary: Vocabulary,
     chat: Chat,
-    eos: Vec<u32>,
+    eos: BTreeSet<u32>,
+    /// A digest of the other fields' sources.
+    pub(crate) identity: [u8; 32],
 }
 
 enum Vocabulary {
@@ -75,7 +81,8 @@ impl Text {
         Self {
             vocabulary: Vocabulary::Bytes,
             chat: Chat::Plain,
-            eos: vec![bytes::END],
+            eos: BTreeSet::from([bytes::END]),
+            identity: blake3::derive_key(IDENTITY, b"bytes"),
         }
     }
 
@@ -88,7 +95,7 @@ impl Text {
             why,
         };
         let bytes = read_bounded(&file, TOKENIZER_BYTES_MAX)?;
-        let mut tokenizer = guarded(|| Tokenizer::from_bytes(bytes)).map_err(bad)?;
+        let mut tokenizer = guarded(|| Tokenizer::from_bytes(&bytes)).map_err(bad)?;
         // Input is never shortened: a prompt over the context is an error that the caller sees.
         tokenizer
             .with_truncation(None)
@@ -107,14 +114,21 @@ impl Text {
                 "it has {known} tokens, the model's vocab_size is {vocab}"
             )));
         }
-        let eos = eos_tokens(folder)?;
+        let chat = ChatFiles::read(folder)?;
+        let mut eos = eos_tokens(folder)?;
+        let named = chat.special_tokens.get("eos_token");
+        eos.extend(named.and_then(|token| tokenizer.token_to_id(token)));
+        let tokenizer_digest = blake3::hash(&bytes).to_string();
+        let sources =
+            serde_json::json!([tokenizer_digest, chat.template, chat.special_tokens, eos]);
         Ok(Self {
             vocabulary: Vocabulary::HuggingFace {
                 tokenizer: Box::new(tokenizer),
                 known,
             },
-            chat: Chat::read(folder)?,
+            chat: Chat::compile(chat)?,
             eos,
+            identity: blake3::derive_key(IDENTITY, sources.to_string().as_bytes()),
         })
     }
 

@@ -6,7 +6,7 @@ use super::{Check, Raw};
 use crate::config::{Rope, RopeScaling};
 use crate::load::LoadError;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Default, PartialEq)]
 pub(super) struct RawRope {
     rope_type: Option<String>,
     /// The name before Transformers 4.43.
@@ -23,6 +23,9 @@ pub(super) struct RawRope {
     mscale_all_dim: Option<f64>,
     truncate: Option<bool>,
     partial_rotary_factor: Option<f64>,
+    /// These two are present if the settings are nested by layer type.
+    full_attention: Option<serde_json::Value>,
+    sliding_attention: Option<serde_json::Value>,
 }
 
 /// Reads the rotary embedding.
@@ -32,27 +35,42 @@ pub(super) fn read(check: &Check, raw: &Raw, context_tokens: usize) -> Result<Ro
 
 impl Check {
     fn rope(&self, raw: &Raw, context_tokens: usize) -> Result<Rope, LoadError> {
-        let settings = raw.rope_parameters.as_ref().or(raw.rope_scaling.as_ref());
-        let theta = settings
-            .and_then(|rope| rope.rope_theta)
-            .or(raw.rope_theta)
-            .unwrap_or(10_000.0);
+        // As in Transformers, a `rope_scaling` that is not empty replaces all of `rope_parameters`.
+        let scaling = raw.rope_scaling.as_ref();
+        let scaling = scaling.filter(|rope| **rope != RawRope::default());
+        let settings = scaling.or(raw.rope_parameters.as_ref());
+        let own_theta = settings.and_then(|rope| rope.rope_theta);
+        let given_theta = own_theta.or(raw.rope_theta);
+        let theta = given_theta.unwrap_or(10_000.0);
+        let replaced_theta = raw
+            .rope_parameters
+            .as_ref()
+            .and_then(|rope| rope.rope_theta);
+        if let Some(lost) = replaced_theta.filter(|lost| given_theta.is_none() && *lost != theta) {
+            let why = format!("it replaces rope_parameters, so add \"rope_theta\": {lost} to it");
+            return Err(self.bad("rope_scaling", "without rope_theta", why));
+        }
         let theta = self.positive("rope_theta", Some(theta))?;
         if theta <= 1.0 {
             return Err(self.bad("rope_theta", theta, "it must be above 1".to_owned()));
         }
         let scaling = match settings {
             None => RopeScaling::Default,
-            Some(rope) => self.rope_scaling(rope, context_tokens)?,
+            Some(rope) => self.rope_scaling(raw, rope, context_tokens)?,
         };
         Ok(Rope { theta, scaling })
     }
 
     fn rope_scaling(
         &self,
+        raw: &Raw,
         rope: &RawRope,
         context_tokens: usize,
     ) -> Result<RopeScaling, LoadError> {
+        if rope.full_attention.is_some() || rope.sliding_attention.is_some() {
+            let why = "all layers must have the same settings".to_owned();
+            return Err(self.bad("rope_parameters", "nested by layer type", why));
+        }
         if let Some(part) = rope.partial_rotary_factor.filter(|part| *part != 1.0) {
             return Err(self.bad(
                 "partial_rotary_factor",
@@ -61,7 +79,8 @@ impl Check {
             ));
         }
         let original = || {
-            let given = rope.original_max_position_embeddings;
+            let given = raw.original_max_position_embeddings;
+            let given = given.or(rope.original_max_position_embeddings);
             self.positive(
                 "original_max_position_embeddings",
                 given.or_else(|| context_f64(context_tokens)),
