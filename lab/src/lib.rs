@@ -21,6 +21,7 @@ pub mod cache;
 pub mod codecs;
 pub mod command;
 mod core_time;
+mod decoded;
 pub mod form;
 pub mod generate;
 pub mod optimum;

@@ -1,6 +1,7 @@
 //! Traces: requests as chains of blocks.
 
 mod read;
+mod table;
 mod write;
 
 pub use read::{Format, OURS_BEGINS, TraceError, read};

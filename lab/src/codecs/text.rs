@@ -23,7 +23,11 @@ pub(super) fn read(path: Option<&Path>) -> Result<Cow<'static, str>, TextError> 
     };
     let mut bytes = Vec::new();
     let file = File::open(path);
-    let length = file.and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
+    let length = file.and_then(|file| {
+        crate::decoded::decoded(file)
+            .take(BYTES_MAX + 1)
+            .read_to_end(&mut bytes)
+    });
     let length = length.map_err(|source| TextError::Read {
         path: path.to_owned(),
         source,

@@ -2,7 +2,7 @@
 //! line.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -11,6 +11,7 @@ use thiserror::Error;
 use ultrakv_cache::{PolicyKind, Setup};
 
 use crate::cache::Cost;
+use crate::decoded::decoded;
 use crate::form::Form;
 use crate::replay::{Capacity, Contender, Plan};
 use crate::report::{self, ReportError};
@@ -18,6 +19,9 @@ use crate::trace::{self, Format, Trace, TraceError};
 
 /// The trace's path that means standard input.
 const STDIN: &str = "-";
+
+/// How much of a trace is read to find its first line.
+const HEAD_BYTES: u64 = 4096;
 
 /// Replays a trace through policies.
 #[derive(Args, Clone, Debug)]
@@ -154,28 +158,27 @@ fn read(args: &ReplayArgs) -> Result<Trace, ReplayError> {
         path: path.clone(),
         source,
     };
-    let format = match args.from {
-        Some(form) => form.format(),
-        None => told(path, &mut *from).map_err(faulty)?,
-    };
-    trace::read(&name, format, from).map_err(faulty)
+    let mut head = Vec::new();
+    let read = from.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
+    read.map_err(|source| faulty(TraceError::Io { line: 1, source }))?;
+    let format = args
+        .from
+        .map_or_else(|| told(path, &head), TraceForm::format);
+    trace::read(&name, format, head.as_slice().chain(from)).map_err(faulty)
 }
 
 /// The format that a file says it has: by its first line, or by its name.
-fn told(path: &Path, from: &mut dyn BufRead) -> Result<Format, TraceError> {
-    let begins = from
-        .fill_buf()
-        .map_err(|source| TraceError::Io { line: 1, source })?;
-    let is_csv = path
-        .extension()
-        .is_some_and(|ending| ending.eq_ignore_ascii_case("csv"));
-    Ok(if begins.starts_with(trace::OURS_BEGINS) {
+fn told(path: &Path, head: &[u8]) -> Format {
+    let mut lines = decoded(head).lines().map_while(Result::ok);
+    let first = lines.find(|line| !line.trim().is_empty());
+    let ending = path.extension().unwrap_or_default().to_ascii_lowercase();
+    if first.is_some_and(|line| line.contains("\"ultrakv_trace\"")) {
         Format::Ours
-    } else if is_csv {
+    } else if ending == "csv" || ending == "tsv" {
         Format::CacheSimCsv
     } else {
         Format::Mooncake
-    })
+    }
 }
 
 /// Why nothing was replayed, or nothing drawn.
@@ -340,6 +343,19 @@ mod tests {
         };
         let rooms = ["lru", "compressed", "quantized, int8", "quantized, int4"].map(room);
         assert_eq!(rooms, [10, 14, 19, 36].map(Some));
+    }
+
+    #[test]
+    fn the_format_is_detected_in_a_file_that_an_editor_saved() {
+        let head = "\u{feff}\r\n{ \"block_tokens\": 4, \"ultrakv_trace\": 1 }\r\n";
+        assert_eq!(
+            super::told(Path::new("a.jsonl"), head.as_bytes()),
+            Format::Ours
+        );
+        assert_eq!(
+            super::told(Path::new("a.TSV"), b"time\tid"),
+            Format::CacheSimCsv
+        );
     }
 
     #[test]

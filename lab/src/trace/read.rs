@@ -6,25 +6,22 @@
 //! gives the tokens per block, so that nothing has to be assumed.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead};
+use std::io::{self, BufRead, Read as _};
 
 use serde::Deserialize;
 use thiserror::Error;
 
-use super::{Request, Trace};
+use super::{Request, Trace, table};
+use crate::decoded::decoded;
 
 /// Tokens of a block in Mooncake's traces.
 const MOONCAKE_BLOCK_TOKENS: u32 = 512;
 
 /// Longest line read: a chain of a million blocks.
-const LINE_BYTES_MAX: u64 = 16 << 20;
+pub(super) const LINE_BYTES_MAX: u64 = 16 << 20;
 
 /// How a trace of ours begins, as it is written here: what it is stands in its first line.
 pub const OURS_BEGINS: &[u8] = b"{\"ultrakv_trace\"";
-
-/// What the columns of a CSV trace are called that say when, and which object: libCacheSim's own name first.
-const TIME_NAMES: [&str; 3] = ["time", "timestamp", "clock_time"];
-const ID_NAMES: [&str; 6] = ["obj_id", "id", "object", "key", "lbn", "lba"];
 
 /// How a trace is written down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +87,9 @@ impl TraceError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Io { .. } => "check that the file exists and is readable",
-            Self::Malformed { .. } => "check --from: mooncake, csv or ultrakv",
+            Self::Malformed { .. } => {
+                "correct that line or, if the file has another format, use --from mooncake, csv or ultrakv"
+            }
             Self::NotChained { .. } => {
                 "renumber the ids: each must identify its block and all blocks before it"
             }
@@ -149,42 +148,21 @@ impl Ids {
 ///
 /// # Errors
 /// [`TraceError`] with the line at fault.
-pub fn read(name: &str, format: Format, mut from: impl BufRead) -> Result<Trace, TraceError> {
+pub fn read(name: &str, format: Format, from: impl BufRead) -> Result<Trace, TraceError> {
     let mut trace = Trace::new(name, MOONCAKE_BLOCK_TOKENS);
-    let mut ids = Ids::default();
-    let mut text = String::new();
-    let mut columns: Option<Columns> = None;
-    for line in 1.. {
-        text.clear();
-        let got = io::Read::take(&mut from, LINE_BYTES_MAX).read_line(&mut text);
-        if got.map_err(|source| TraceError::Io { line, source })? == 0 {
-            break;
-        }
-        let row = text.trim();
-        match format {
-            _ if row.is_empty() => {}
-            Format::Ours if line == 1 => trace.block_tokens = header(row)?,
-            Format::CacheSimCsv => {
-                let Some(columns) = &columns else {
-                    columns = Some(Columns::named(row, line)?);
-                    continue;
-                };
-                let (at_ms, id) = columns.read(row, line)?;
-                // Flat: an object is a root, whatever was asked for before.
-                let blocks = ids.chain(&mut trace, &[id], line)?;
-                trace.requests.push(Request { at_ms, blocks });
-            }
-            Format::Mooncake | Format::Ours => {
-                let parsed: Line =
-                    serde_json::from_str(row).map_err(|error| malformed(line, error))?;
-                let blocks = ids.chain(&mut trace, &parsed.hash_ids, line)?;
-                if !blocks.is_empty() {
-                    let at_ms = millis(parsed.timestamp)
-                        .ok_or_else(|| malformed(line, "negative timestamp"))?;
-                    trace.requests.push(Request { at_ms, blocks });
-                }
-            }
-        }
+    let mut lines = Lines {
+        // With a final line end, a CSV field that ends in one shows an unclosed quote.
+        from: decoded(from).chain(&b"\n"[..]),
+        number: 0,
+    };
+    if format == Format::Ours
+        && let Some(row) = lines.next_filled()?
+    {
+        trace.block_tokens = header(&row, lines.number)?;
+    }
+    match format {
+        Format::CacheSimCsv => table::read(lines, &mut trace)?,
+        Format::Mooncake | Format::Ours => json_lines(lines, &mut trace)?,
     }
     if trace.requests.is_empty() {
         return Err(TraceError::Empty);
@@ -192,60 +170,91 @@ pub fn read(name: &str, format: Format, mut from: impl BufRead) -> Result<Trace,
     Ok(trace)
 }
 
-fn malformed(line: usize, what: impl ToString) -> TraceError {
+/// A stream and the number of the last line read from it.
+pub(super) struct Lines<R> {
+    pub(super) from: R,
+    pub(super) number: usize,
+}
+
+impl<R: BufRead> Lines<R> {
+    /// The next line that is not blank.
+    pub(super) fn next_filled(&mut self) -> Result<Option<String>, TraceError> {
+        loop {
+            self.number += 1;
+            let (line, mut bytes) = (self.number, Vec::new());
+            let mut bounded = self.from.by_ref().take(LINE_BYTES_MAX);
+            let read = bounded.read_until(b'\n', &mut bytes);
+            if read.map_err(|source| TraceError::Io { line, source })? == 0 {
+                return Ok(None);
+            }
+            if bounded.limit() == 0 {
+                return Err(malformed(
+                    line,
+                    format!("longer than {LINE_BYTES_MAX} bytes"),
+                ));
+            }
+            if bytes.contains(&0) {
+                let what = "has NUL bytes, like an archive, a workbook or UTF-16 without a byte order mark; save it as UTF-8 text";
+                return Err(malformed(line, what));
+            }
+            if !bytes.trim_ascii().is_empty() {
+                return Ok(Some(String::from_utf8_lossy(&bytes).into_owned()));
+            }
+        }
+    }
+}
+
+fn json_lines(mut lines: Lines<impl BufRead>, trace: &mut Trace) -> Result<(), TraceError> {
+    let mut ids = Ids::default();
+    while let Some(row) = lines.next_filled()? {
+        let line = lines.number;
+        let parsed: Line = json(&row, line)?;
+        let blocks = ids.chain(trace, &parsed.hash_ids, line)?;
+        if !blocks.is_empty() {
+            let at_ms = millis(parsed.timestamp)
+                .ok_or_else(|| malformed(line, "the timestamp is negative or too large"))?;
+            trace.requests.push(Request { at_ms, blocks });
+        }
+    }
+    Ok(())
+}
+
+fn json<'a, T: Deserialize<'a>>(row: &'a str, line: usize) -> Result<T, TraceError> {
+    let row = row.trim_end();
+    if !row.trim_start().starts_with('{') {
+        let what = format!("expected one JSON object per line, found {}", excerpt(row));
+        return Err(malformed(line, what));
+    }
+    serde_json::from_str(row).map_err(|error| {
+        let cause = error
+            .to_string()
+            .replace(" at line 1 column ", " at column ");
+        malformed(line, format!("{cause} of {}", excerpt(row)))
+    })
+}
+
+pub(super) fn malformed(line: usize, what: impl ToString) -> TraceError {
     let what = what.to_string();
     TraceError::Malformed { line, what }
 }
 
-fn header(row: &str) -> Result<u32, TraceError> {
-    let header: Header = serde_json::from_str(row).map_err(|error| malformed(1, error))?;
+/// The start of a text, quoted for an error message.
+pub(super) fn excerpt(text: &str) -> String {
+    const CHARS_MAX: usize = 80;
+    let shown = text.trim().chars().take(CHARS_MAX);
+    let shown = shown.map(|c| if c.is_control() { ' ' } else { c });
+    format!("`{}`", String::from_iter(shown))
+}
+
+fn header(row: &str, line: usize) -> Result<u32, TraceError> {
+    let header: Header = json(row, line)?;
     if header.ultrakv_trace != 1 || header.block_tokens == 0 {
         return Err(malformed(
-            1,
+            line,
             "expected version 1 and at least one token per block",
         ));
     }
     Ok(header.block_tokens)
-}
-
-/// Where in a row of CSV its time and its object stand.
-struct Columns {
-    time: usize,
-    id: usize,
-}
-
-impl Columns {
-    fn named(header: &str, line: usize) -> Result<Self, TraceError> {
-        // libCacheSim writes a `#` before it, and spreadsheets a byte order mark.
-        let header = header.trim_start_matches(['\u{feff}', '#']);
-        let place = |names: &[&str]| {
-            let of = |name: &&str| cells(header).position(|cell| cell.eq_ignore_ascii_case(name));
-            let lacks = || format!("no column is named {}", names.join(" or "));
-            let found = names.iter().find_map(of);
-            found.ok_or_else(|| malformed(line, lacks()))
-        };
-        Ok(Self {
-            time: place(&TIME_NAMES)?,
-            id: place(&ID_NAMES)?,
-        })
-    }
-
-    /// Milliseconds, and the object.
-    fn read(&self, row: &str, line: usize) -> Result<(u64, u64), TraceError> {
-        let cell = |place: usize| {
-            let lacks = || malformed(line, format!("no column {}", place + 1));
-            cells(row).nth(place).ok_or_else(lacks)
-        };
-        let (time, id) = (cell(self.time)?, cell(self.id)?);
-        let time: f64 = time.parse().map_err(|error| malformed(line, error))?;
-        let id = id.parse().map_err(|error| malformed(line, error))?;
-        let at_ms = millis(time * 1_000.0).ok_or_else(|| malformed(line, "negative timestamp"))?;
-        Ok((at_ms, id))
-    }
-}
-
-fn cells(row: &str) -> impl Iterator<Item = &str> {
-    row.split(',').map(|cell| cell.trim().trim_matches('"'))
 }
 
 #[expect(
@@ -254,7 +263,7 @@ fn cells(row: &str) -> impl Iterator<Item = &str> {
     clippy::cast_sign_loss,
     reason = "checked to be a number from zero to below 2^53"
 )]
-fn millis(ms: f64) -> Option<u64> {
+pub(super) fn millis(ms: f64) -> Option<u64> {
     (0.0..9e15).contains(&ms).then_some(ms as u64)
 }
 
@@ -302,6 +311,30 @@ mod tests {
         }
         let error = read_str(Format::CacheSimCsv, "time,what\n1,2\n").unwrap_err();
         assert!(error.to_string().contains("named obj_id"), "{error}");
+    }
+
+    #[test]
+    fn encodings_and_line_ends_do_not_change_a_trace() {
+        let json =
+            "{\"ultrakv_trace\": 1, \"block_tokens\": 4}\n{\"timestamp\": 5, \"hash_ids\": [7]}\n";
+        for (format, text) in [
+            (Format::Ours, json),
+            (Format::CacheSimCsv, "time,id\n1,a\n2,a\n"),
+        ] {
+            let clean = read_str(format, text).unwrap();
+            for end in ["\r", "\r\n", "\n \n"] {
+                let text = format!("\u{feff}\n{text}").replace('\n', end);
+                let utf16 =
+                    |bytes: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(bytes));
+                for saved in [
+                    utf16(u16::to_le_bytes),
+                    utf16(u16::to_be_bytes),
+                    text.clone().into(),
+                ] {
+                    assert_eq!(read("test", format, saved.as_slice()).unwrap(), clean);
+                }
+            }
+        }
     }
 
     #[test]
