@@ -1,7 +1,7 @@
 //! Parser for `.env` files: one `NAME=value` per line.
 //!
 //! As in shells and container runtimes, `#` starts a comment, `export` may precede a name, and one pair of quotes around a
-//! value is removed. Nothing is expanded, so `$` is literal.
+//! value is removed. Nothing is expanded, so `$` is literal. Names may be in any letter case.
 
 use crate::problem::{Origin, Problem};
 
@@ -10,7 +10,7 @@ use crate::problem::{Origin, Problem};
 pub(crate) struct Line {
     /// Counted from 1.
     pub(crate) number: u64,
-    /// The variable.
+    /// The variable, in upper case.
     pub(crate) name: String,
     /// Its value, without quotes.
     pub(crate) value: String,
@@ -19,7 +19,6 @@ pub(crate) struct Line {
 /// Reads every line of `text`, which came from the file `path`.
 pub(crate) fn read(path: &str, text: &str) -> (Vec<Line>, Vec<Problem>) {
     let (mut lines, mut problems) = (Vec::new(), Vec::new());
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     for (number, line) in (1_u64..).zip(text.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -60,7 +59,10 @@ fn read_line(line: &str) -> Result<(String, String), &'static str> {
     {
         return Err("the text before `=` is not a valid variable name");
     }
-    Ok((name.to_owned(), read_value(value.trim())?.to_owned()))
+    Ok((
+        name.to_ascii_uppercase(),
+        read_value(value.trim())?.to_owned(),
+    ))
 }
 
 fn read_value(value: &str) -> Result<&str, &'static str> {
@@ -91,7 +93,7 @@ mod tests {
 
     #[test]
     fn lines_are_read_as_shells_and_containers_read_them() {
-        let text = "\u{feff}# head\n\nA=1\nexport B = two words # said\nC='a # b'\nD=\"q\" # c\nE=x#y\nF=\nG= # none\n";
+        let text = "# head\n\na=1\nexport B = two words # said\nC='a # b'\nD=\"q\" # c\nE=x#y\nF=\nG= # none\n";
         let (lines, problems) = read("x.env", text);
         let pairs: Vec<(&str, &str)> = lines
             .iter()

@@ -24,6 +24,9 @@ pub const COMMAND_LINE_VARIABLES: [&str; 9] = [
     "ULTRAKV_OUTPUT",
 ];
 
+/// Variables of the tests and benchmarks, which stay exported in a developer's shell.
+const TOOL_VARIABLES: [&str; 2] = ["ULTRAKV_BIN", "ULTRAKV_PYTHON"];
+
 /// Whether a variable is one of ours or a documented one by its first letters, so that it may not be passed over.
 #[must_use]
 pub fn is_prefixed(name: &str) -> bool {
@@ -32,7 +35,10 @@ pub fn is_prefixed(name: &str) -> bool {
 
 /// Reads one variable; an empty value means that it is not set, as templates with blanks intend.
 pub(crate) fn read(name: &str, value: &str, origin: Origin, layer: Layer, heard: &mut Heard) {
-    if value.trim().is_empty() || COMMAND_LINE_VARIABLES.contains(&name) {
+    if value.trim().is_empty()
+        || COMMAND_LINE_VARIABLES.contains(&name)
+        || TOOL_VARIABLES.contains(&name)
+    {
         return;
     }
     let prefixed = is_prefixed(name);
@@ -75,6 +81,14 @@ pub(crate) fn read(name: &str, value: &str, origin: Origin, layer: Layer, heard:
         heard.hear(target, value, place);
     } else if prefixed {
         unknown(name, place, heard);
+    } else if is_prefixed(&name.to_ascii_uppercase()) {
+        heard.warnings.push(Warning {
+            code: "config.foreign_variable",
+            key: place.written,
+            origin: place.origin,
+            message: "is ignored, because it is not in upper case".to_owned(),
+            hint: Some(format!("write `{}`", name.to_ascii_uppercase())),
+        });
     }
 }
 

@@ -25,6 +25,7 @@ mod settle;
 mod show;
 mod source;
 mod suggest;
+pub mod text;
 mod value;
 mod yaml;
 

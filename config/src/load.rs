@@ -1,13 +1,12 @@
 //! Reads the files and variables of [`Sources`] in order of precedence. All disk access of this crate starts here.
 
-use std::fs::File;
-use std::io::Read as _;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::problem::{ConfigError, Origin, Problem};
 use crate::settle::{Loaded, settle};
 use crate::source::{Heard, Layer, Place, Sources, Target};
-use crate::{dotenv, environment, profile, yaml};
+use crate::{dotenv, environment, profile, text, yaml};
 
 /// No settings file is this long; a larger one is a wrong path.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -77,48 +76,31 @@ pub fn load(sources: &Sources) -> Result<Loaded, ConfigError> {
 
 /// The text of a settings file; what keeps it from being read becomes a problem.
 pub(crate) fn open(path: &Path, heard: &mut Heard) -> Option<String> {
-    let mut refuse = |code: &'static str, reason: String, hint: &str| {
-        let path = path.display().to_string();
-        heard.problems.push(Problem {
-            code,
-            key: String::new(),
-            origin: Origin::File {
-                path,
-                line: 0,
-                column: 0,
-            },
-            given: None,
-            reason,
-            hint: Some(hint.to_owned()),
-        });
+    let error = match text::read(path, FILE_BYTES_MAX) {
+        Ok(text) => return Some(text),
+        Err(error) => error,
     };
-    let mut bytes = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    if let Err(error) = read {
-        refuse(
-            "config.unreadable",
-            format!("cannot be read: {error}"),
-            "check the path",
-        );
-        return None;
-    }
-    if u64::try_from(bytes.len()).unwrap_or(u64::MAX) > FILE_BYTES_MAX {
-        let reason = format!("is longer than {FILE_BYTES_MAX} bytes");
-        refuse(
-            "config.unreadable",
-            reason,
+    let (reason, hint) = match error.kind() {
+        ErrorKind::FileTooLarge => (
+            format!("is {error}"),
             "check the path: this is too large for a settings file",
-        );
-        return None;
-    }
-    String::from_utf8(bytes)
-        .map_err(|error| {
-            let at = error.utf8_error().valid_up_to();
-            let reason = format!("is not UTF-8: invalid sequence at byte {at}");
-            refuse("config.unreadable", reason, "save the file as UTF-8");
-        })
-        .ok()
+        ),
+        ErrorKind::InvalidData => (format!("is {error}"), "save the file as UTF-8"),
+        _ => (format!("cannot be read: {error}"), "check the path"),
+    };
+    heard.problems.push(Problem {
+        code: "config.unreadable",
+        key: String::new(),
+        origin: Origin::File {
+            path: path.display().to_string(),
+            line: 0,
+            column: 0,
+        },
+        given: None,
+        reason,
+        hint: Some(hint.to_owned()),
+    });
+    None
 }
 
 #[cfg(test)]

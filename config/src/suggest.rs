@@ -3,12 +3,13 @@
 /// Words further apart than this are different words, not typing errors.
 const SIMILARITY_MIN: f64 = 0.75;
 
-/// The nearest of `known`, if any is near enough; the first of equals.
+/// The nearest of `known`, if any is near enough in any letter case; the first of equals.
 #[must_use]
 pub fn closest<'a>(typed: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let typed = typed.to_lowercase();
     let mut best: Option<(f64, &str)> = None;
     for word in known {
-        let score = strsim::normalized_damerau_levenshtein(typed, word);
+        let score = strsim::normalized_damerau_levenshtein(&typed, &word.to_lowercase());
         if score >= SIMILARITY_MIN && best.is_none_or(|(found, _)| score > found) {
             best = Some((score, word));
         }
@@ -26,6 +27,7 @@ mod tests {
         assert_eq!(closest("max_token", known), Some("max_tokens"));
         assert_eq!(closest("maxtokens", known), Some("max_tokens"));
         assert_eq!(closest("blok_size", known), Some("block_size"));
+        assert_eq!(closest("MAX_TOKENS", known), Some("max_tokens"));
         assert_eq!(closest("colour", known), None);
     }
 }

@@ -45,15 +45,15 @@ struct Reader<'a> {
 
 /// Reads `text`, which came from the file `name`.
 pub(crate) fn read(name: &str, text: &str, layer: Layer, heard: &mut Heard) {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let reader = |heard| Reader {
-        name,
-        text,
-        layer,
-        heard,
-    };
+    let known_problems = heard.problems.len();
     match parse(text, LEVELS_MAX) {
-        Ok(Some(root)) => reader(heard).root(&root),
+        Ok(Some(root)) => Reader {
+            name,
+            text,
+            layer,
+            heard,
+        }
+        .root(&root),
         Ok(None) => {}
         Err(error) => {
             let (line, column) = error
@@ -72,6 +72,20 @@ pub(crate) fn read(name: &str, text: &str, layer: Layer, heard: &mut Heard) {
                 hint: None,
             });
         }
+    }
+    // Text copied from a web page looks right, and fails in many ways.
+    let has_nbsp = |line: &str| {
+        line.split('#')
+            .next()
+            .is_some_and(|code| code.contains('\u{a0}'))
+    };
+    if let Some(problem) = heard.problems.get_mut(known_problems)
+        && let Some(index) = text.lines().position(has_nbsp)
+    {
+        let line = index + 1;
+        problem.hint = Some(format!(
+            "line {line} has a no-break space (U+00A0); replace it with an ordinary space"
+        ));
     }
 }
 

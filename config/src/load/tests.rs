@@ -1,6 +1,7 @@
 //! End-to-end tests of loading: inputs against the resulting settings, and invalid inputs against their error messages.
 
 mod book;
+mod saved;
 mod services;
 
 use std::path::PathBuf;
