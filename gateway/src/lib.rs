@@ -14,7 +14,7 @@ pub mod telemetry;
 mod tests;
 
 pub use ultrakv_gateway_business::{service, task, workflow};
-pub use ultrakv_gateway_core::server::TlsError;
+pub use ultrakv_gateway_core::server::{Tls, TlsError};
 pub use ultrakv_gateway_core::{auth, edge, extract, limits, outbound, problem};
 pub use ultrakv_gateway_inference::{admission, gateway_actor, process, service_actor};
 

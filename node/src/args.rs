@@ -8,6 +8,7 @@ mod quota;
 mod token;
 mod trust;
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -140,7 +141,7 @@ pub(crate) struct SettingsArguments {
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) http: Option<String>,
     /// Address of the admin listener [setting admin.bind].
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, alias = "admin-url", value_name = "ADDRESS", value_parser = without_scheme)]
     pub(crate) admin: Option<String>,
     /// Also serve the business services, on ports 8000 to 8005 [setting service_doors.open].
     #[arg(long)]
@@ -166,6 +167,12 @@ pub(crate) struct SettingsArguments {
     /// error, warn, info, debug, trace, or directives [setting log.level].
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log_level: Option<String>,
+}
+
+/// The address in a plain HTTP URL, so that a node takes what its clients take.
+fn without_scheme(text: &str) -> Result<String, Infallible> {
+    let address = text.strip_prefix("http://").unwrap_or(text);
+    Ok(address.trim_end_matches('/').to_owned())
 }
 
 /// `ultrakv start`.
@@ -308,6 +315,7 @@ pub(crate) struct HealthArguments {
     /// URL of the node's admin listener, for --ready.
     #[arg(
         long,
+        visible_alias = "admin",
         value_name = "URL",
         env = "ULTRAKV_ADMIN_URL",
         default_value = "http://127.0.0.1:7801"
@@ -502,6 +510,26 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn commands_take_both_admin_flags_and_sizes_with_units() {
+        let parse = |line: String| Arguments::parse_from(line.split(' ')).command;
+        for flag in ["--admin", "--admin-url"] {
+            let health = parse(format!("ultrakv health --ready {flag} a:1"));
+            assert!(matches!(health, Command::Health(health) if health.admin_url == "a:1"));
+            let start = parse(format!("ultrakv start {flag} http://a:1/"));
+            assert!(
+                matches!(start, Command::Start(start) if start.settings.admin.as_deref() == Some("a:1"))
+            );
+            let sizes = "--bytes 2GiB --pinned-bytes 4096";
+            let quota = parse(format!("ultrakv quota set bul {sizes} {flag} a:1"));
+            let Command::Quota(QuotaCommand::Set(set)) = quota else {
+                panic!("{quota:?}")
+            };
+            assert_eq!((set.bytes, set.pinned_bytes), (Some(2 << 30), Some(4096)));
+            assert_eq!(set.reach.admin, "a:1");
+        }
     }
 
     #[test]

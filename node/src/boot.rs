@@ -3,6 +3,7 @@
 //! Addresses are bound first, and a member's certificates, ports and directories are checked, so that errors are reported
 //! before the model loads. No request is accepted until everything behind the listeners works.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -16,7 +17,7 @@ use ultrakv_gateway::{Gateway, GatewayParts, StartError};
 use ultrakv_model::{Engine, EngineOptions, ModelSource};
 
 use crate::exit::{Failure, Status};
-use crate::hub;
+use crate::{hub, memory};
 
 /// The version of this binary.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -44,12 +45,17 @@ pub(crate) async fn boot(loaded: Loaded, recorded: PrometheusHandle) -> Result<R
     let budgets = engine
         .as_ref()
         .map(|engine| budget_warnings(&loaded, engine));
+    // In memory, every parameter is an `f32`.
+    let weight_bytes = engine
+        .as_ref()
+        .map_or(0, |engine| engine.info().parameters.saturating_mul(4));
+    let beyond_memory = memory::warning(Path::new("/"), &loaded, weight_bytes);
     let Loaded {
         settings,
         mut warnings,
         ..
     } = loaded;
-    warnings.extend(budgets.into_iter().flatten());
+    warnings.extend(budgets.into_iter().flatten().chain(beyond_memory));
     for warning in &warnings {
         let Warning {
             code,

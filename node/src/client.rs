@@ -6,6 +6,7 @@ use std::time::Duration;
 use reqwest::{Certificate, Client, Identity, Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use ultrakv_config::text;
 
 use crate::args::TrustArguments;
 use crate::exit::{Failure, Status};
@@ -205,12 +206,12 @@ pub(crate) fn plain_client() -> Result<Client, Failure> {
 fn safe_client(trust: &TrustArguments) -> Result<Client, Failure> {
     let mut client = Client::builder().no_proxy().https_only(true);
     if let Some(path) = &trust.authorities {
-        let authorities = Certificate::from_pem_bundle(&read_pem(path)?);
+        let authorities = Certificate::from_pem_bundle(read_text(path)?.as_bytes());
         let authorities = authorities.map_err(|error| no_pem(path, &error))?;
         client = client.tls_certs_only(authorities);
     }
     if let Some(path) = &trust.identity {
-        let identity = Identity::from_pem(&read_pem(path)?);
+        let identity = Identity::from_pem(read_text(path)?.as_bytes());
         client = client.identity(identity.map_err(|error| no_pem(path, &error))?);
     }
     client.build().map_err(|error| {
@@ -219,8 +220,10 @@ fn safe_client(trust: &TrustArguments) -> Result<Client, Failure> {
     })
 }
 
-fn read_pem(path: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(path).map_err(|error| {
+/// The text of a token or PEM file.
+fn read_text(path: &Path) -> Result<String, Failure> {
+    const BYTES_MAX: u64 = 16 << 20;
+    text::read(path, BYTES_MAX).map_err(|error| {
         let message = format!("{}: cannot be read: {error}", path.display());
         Failure::new(Status::Usage, message)
     })
@@ -268,24 +271,16 @@ pub(crate) fn one_line(text: &str) -> String {
 /// The token of a file: that of the preferred service where a line names it, else the first line that is not a comment, with or
 /// without the service's name before the token. So a node's own token file will do.
 pub(crate) fn read_token(path: &Path, preferred: Option<&str>) -> Result<String, Failure> {
-    let shown = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| {
-        Failure::new(Status::Usage, format!("{shown}: cannot be read: {error}"))
-    })?;
-    let mut lines = text
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let of_preferred = |line: &&str| {
-        let mut words = line.split_whitespace();
-        words.next() == preferred && words.next().is_some()
-    };
-    lines
-        .clone()
-        .find(of_preferred)
-        .or_else(|| lines.next())
-        .and_then(|line| line.split_whitespace().next_back())
-        .map(str::to_owned)
+    let (shown, text) = (path.display(), read_text(path)?);
+    let lines = text.lines().filter_map(|line| line.split('#').next());
+    let lines: Vec<_> = lines.map(|line| text::fields(line, 2)).collect();
+    let of_preferred = lines.iter().find_map(|fields| match fields.as_slice() {
+        [service, token] if service.eq_ignore_ascii_case(preferred?) => Some(token),
+        _ => None,
+    });
+    of_preferred
+        .or_else(|| lines.iter().find_map(|fields| fields.last()))
+        .map(|token| (*token).to_owned())
         .ok_or_else(|| Failure::new(Status::Usage, format!("{shown}: contains no token")))
 }
 
@@ -306,6 +301,13 @@ mod tests {
             Ok("s3cret".to_owned())
         );
         assert_eq!(read("s3cret"), Ok("s3cret".to_owned()));
+        for saved in [
+            "default s3cret # sales",
+            "\u{feff}s3cret\r\n",
+            "# mine\rdefault 's3cret'\r",
+        ] {
+            assert_eq!(read(saved), Ok("s3cret".to_owned()), "{saved:?}");
+        }
         assert_eq!(read("# nothing\n"), Err(Status::Usage));
         let admins = |text: &str| {
             std::fs::write(&path, text).expect("written");

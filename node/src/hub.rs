@@ -61,10 +61,21 @@ pub(crate) async fn pull(name: &ModelName) -> Result<Snapshot, Failure> {
     Ok(hub.fetch(Part::Whole, &mut Screen::new()).await?)
 }
 
+/// The directory of a model, without downloading anything; none for a hub model that is not cached.
+pub(crate) fn local_folder(given: &Path) -> Option<PathBuf> {
+    match hub_name(given) {
+        Some(name) => Some(Hub::new(name).kept(Part::Whole)?.folder),
+        None => Some(given.to_owned()),
+    }
+}
+
 /// Whatever is there counts as a folder, so that a name never hides one.
+fn hub_name(given: &Path) -> Option<ModelName> {
+    given.to_str().filter(|_| !given.exists())?.parse().ok()
+}
+
 async fn resolve(given: &Path, part: Part, watch: &mut dyn Watch) -> Result<PathBuf, Failure> {
-    let name = given.to_str().filter(|_| !given.exists());
-    let Some(name) = name.and_then(|name| name.parse::<ModelName>().ok()) else {
+    let Some(name) = hub_name(given) else {
         return Ok(given.to_owned());
     };
     let hub = Hub::new(name);
@@ -162,29 +173,47 @@ impl Hub {
     /// What an engine reads beside `config.json`, the weights last.
     async fn fetch_rest(&self, fetch: &Fetch<'_>, watch: &mut dyn Watch) -> Result<(), HubError> {
         let mut text = Vec::new();
-        for (file, is_needed) in files::TEXT {
+        let mut doubtful = Vec::new();
+        for (file, is_needed) in files::TEXT
+            .into_iter()
+            .chain([(files::SPECIAL_TOKENS, false)])
+        {
             if is_needed {
                 text.push(fetch.need(file).await?);
-            } else {
-                text.extend(fetch.find(file).await?);
+            } else if let Some(found) = fetch.find(file).await? {
+                text.push(found);
+            } else if !self.cache.lacks(&fetch.commit, file) {
+                doubtful.push(file);
             }
         }
+        if !doubtful.is_empty() {
+            let (hub, files) = (fetch.remote.hub(), doubtful.join(", "));
+            watch.warn(&format!(
+                "{hub} returned 404 without a reason for {files}; continuing without, and asking again next time"
+            ));
+        }
         fetch.bring(&text, watch).await?;
-        let weights = match fetch.find(files::WEIGHTS).await? {
-            Some(single) => vec![single],
-            None => self.find_shards(fetch, watch).await?,
-        };
+        let weights = self.find_weights(fetch, watch).await?;
         fetch.bring(&weights, watch).await
     }
 
-    async fn find_shards(
+    /// The one weights file, or the shards that the index names.
+    async fn find_weights(
         &self,
         fetch: &Fetch<'_>,
         watch: &mut dyn Watch,
     ) -> Result<Vec<Found>, HubError> {
-        fetch
-            .bring(&[fetch.need(files::WEIGHTS_INDEX).await?], watch)
-            .await?;
+        if let Some(single) = fetch.find(files::WEIGHTS).await? {
+            return Ok(vec![single]);
+        }
+        let index = match fetch.need(files::WEIGHTS_INDEX).await {
+            // The cached absence of the one file may be wrong.
+            Err(HubError::MissingFile { .. }) => {
+                return Ok(vec![fetch.need(files::WEIGHTS).await?]);
+            }
+            index => index?,
+        };
+        fetch.bring(&[index], watch).await?;
         let index = self
             .cache
             .snapshot(&fetch.commit)

@@ -11,6 +11,7 @@ mod command;
 mod exit;
 mod format;
 mod hub;
+mod memory;
 mod output;
 mod progress;
 mod settings;

@@ -256,6 +256,41 @@ fn what_is_wrong_is_told_with_a_code_and_before_weights_are_fetched() {
 }
 
 #[test]
+fn a_bare_404_does_not_spoil_the_cache() {
+    for (file, code) in [(WEIGHTS, 1), ("chat_template.jinja", 0)] {
+        let desk = Desk::new("mistral");
+        desk.hub.hide(Some(file));
+        let said = desk.pull(MODEL, &[]);
+        assert!(
+            said.code == Some(code) && said.err.contains(file),
+            "{}",
+            said.err
+        );
+        assert!(
+            !desk
+                .cache()
+                .join(".no_exist")
+                .join(COMMIT)
+                .join(file)
+                .exists()
+        );
+        desk.hub.hide(None);
+        assert!(desk.pulled().join(file).exists());
+    }
+}
+
+#[test]
+fn a_required_file_is_fetched_despite_a_cached_absence() {
+    let desk = Desk::new("mistral");
+    let marks = desk.cache().join(".no_exist").join(COMMIT);
+    fs::create_dir_all(&marks).expect("a folder");
+    for file in [WEIGHTS, "model.safetensors.index.json", "tokenizer.json"] {
+        fs::write(marks.join(file), "").expect("written");
+    }
+    assert!(desk.pulled().join(WEIGHTS).exists());
+}
+
+#[test]
 fn damaged_weights_are_thrown_away() {
     let desk = Desk::new("mistral");
     desk.hub.change(WEIGHTS, |file| file.bytes.reverse());

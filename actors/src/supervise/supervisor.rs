@@ -95,7 +95,7 @@ impl Household {
             }
         };
         self.alive.push((cell.get_id(), spec.name.clone()));
-        tracing::info!(actor = path, kind = spec.kind, boot_id = %boot_id, "actor started");
+        tracing::debug!(actor = path, kind = spec.kind, boot_id = %boot_id, "actor started");
         family.tree.started(&path, spec.kind, boot_id, cell);
         Ok(())
     }

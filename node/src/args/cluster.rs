@@ -14,6 +14,7 @@ pub(crate) struct AdminArguments {
     /// The admin listener of any member: an address and port, or a URL.
     #[arg(
         long,
+        visible_alias = "admin-url",
         value_name = "ADDRESS",
         env = "ULTRAKV_ADMIN_URL",
         default_value = "http://127.0.0.1:7801"

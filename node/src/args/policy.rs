@@ -59,7 +59,7 @@ pub(crate) struct BudgetArguments {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Tokens(pub(crate) Option<u64>);
 
-fn size(text: &str) -> Result<u64, String> {
+pub(super) fn size(text: &str) -> Result<u64, String> {
     let size = text.parse::<bytesize::ByteSize>();
     size.map(|size| size.as_u64())
         .map_err(|_| "expected a number of bytes, such as 2GiB".to_owned())

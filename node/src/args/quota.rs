@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::AdminArguments;
+use super::policy::size;
 
 /// `ultrakv quota`.
 #[derive(Debug, Subcommand)]
@@ -27,7 +28,7 @@ pub(crate) struct QuotaListArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ultrakv quota set bul --bytes 2147483648 --tokens 200000
+  ultrakv quota set bul --bytes 2GiB --tokens 200000
   ultrakv quota set bul --requests 6000          per minute, for all its clients together
 
 An omitted option means no limit. Quotas are cluster-wide. A service over its quota loses its own
@@ -37,7 +38,7 @@ pub(crate) struct QuotaSetArguments {
     #[arg(value_name = "SERVICE")]
     pub(crate) service: String,
     /// Bytes of blocks and entries.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "BYTES", value_parser = size)]
     pub(crate) bytes: Option<u64>,
     /// Tokens of cached blocks.
     #[arg(long, value_name = "N")]
@@ -46,7 +47,7 @@ pub(crate) struct QuotaSetArguments {
     #[arg(long, value_name = "N")]
     pub(crate) requests: Option<u64>,
     /// Bytes of hard-pinned blocks.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "BYTES", value_parser = size)]
     pub(crate) pinned_bytes: Option<u64>,
     /// How to reach the cluster.
     #[command(flatten)]

@@ -1,5 +1,6 @@
 //! `ultrakv config`: checks and shows settings, plans capacity and prints the schema, without starting a node.
 
+mod files;
 mod plan;
 mod shape;
 
@@ -30,10 +31,11 @@ struct Found<'a> {
 
 fn check(arguments: &ConfigArguments) -> Result<(), Failure> {
     let loaded = ultrakv_config::load(&settings::sources(&arguments.settings)?);
-    let (problems, warnings) = match &loaded {
-        Ok(loaded) => (&[][..], loaded.warnings.as_slice()),
-        Err(ConfigError { problems, warnings }) => (problems.as_slice(), warnings.as_slice()),
+    let (problems, warnings) = match loaded {
+        Ok(loaded) => files::check(&loaded),
+        Err(ConfigError { problems, warnings }) => (problems, warnings),
     };
+    let (problems, warnings) = (problems.as_slice(), warnings.as_slice());
     let ok = problems.is_empty();
     let found = Found {
         ok,

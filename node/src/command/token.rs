@@ -87,6 +87,7 @@ fn user(arguments: &TokenUserArguments) -> Result<(), Failure> {
         std::io::stdin()
             .read_line(&mut line)
             .map_err(|error| Failure::caused("reading the password", &error))?;
+        let line = line.trim_start_matches('\u{feff}');
         line.trim_end_matches(['\r', '\n']).to_owned()
     } else {
         let drawn = uuid::Uuid::new_v4().simple().to_string();

@@ -38,7 +38,12 @@ pub(super) enum HubError {
     },
     /// The model lacks what the engine needs.
     #[error("{model} has no {file}")]
-    MissingFile { model: String, file: String },
+    MissingFile {
+        model: String,
+        file: String,
+        /// The hub named the commit that lacks the file. A bare 404 may be a mirror's passing fault.
+        is_certain: bool,
+    },
     /// Not what a hub answers.
     #[error("{hub} sent an invalid response for {file}: {why}")]
     Answer {

@@ -38,32 +38,31 @@ pub(super) struct Found {
 }
 
 impl Fetch<'_> {
-    /// Looks for a file, here and then at the hub; none where the model has none.
+    /// Looks for an optional file, here and then at the hub. Only a certain absence is cached, as in `huggingface_hub`.
     pub(super) async fn find(&self, name: &str) -> Result<Option<Found>, HubError> {
-        let found = |told| Found {
-            name: name.to_owned(),
-            told,
-        };
-        if self.cache.has(&self.commit, name) {
-            return Ok(Some(found(None)));
-        }
-        if self.cache.lacks(&self.commit, name) {
+        if self.cache.lacks(&self.commit, name) && !self.cache.has(&self.commit, name) {
             return Ok(None);
         }
-        match self.remote.head(&self.commit, name).await {
-            Ok(head) => Ok(Some(found(Some(head)))),
-            Err(HubError::MissingFile { .. }) => {
-                self.cache.mark_lacking(&self.commit, name);
+        match self.need(name).await {
+            Err(HubError::MissingFile { is_certain, .. }) => {
+                if is_certain {
+                    self.cache.mark_lacking(&self.commit, name);
+                }
                 Ok(None)
             }
-            Err(error) => Err(error),
+            found => found.map(Some),
         }
     }
 
-    /// Looks for a file that the model must have.
+    /// Looks for a file that the model must have. A cached absence is not trusted.
     pub(super) async fn need(&self, name: &str) -> Result<Found, HubError> {
-        let found = self.find(name).await?;
-        found.ok_or_else(|| self.remote.missing(name))
+        let told = if self.cache.has(&self.commit, name) {
+            None
+        } else {
+            Some(self.remote.head(&self.commit, name).await?)
+        };
+        let name = name.to_owned();
+        Ok(Found { name, told })
     }
 
     /// Brings all of these that are not here.

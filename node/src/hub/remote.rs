@@ -159,14 +159,6 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// The model has no such file.
-    pub(super) fn missing(&self, file: &str) -> HubError {
-        HubError::MissingFile {
-            model: self.model(),
-            file: file.to_owned(),
-        }
-    }
-
     fn odd(&self, file: &str, why: String) -> HubError {
         HubError::Answer {
             hub: self.hub(),
@@ -182,8 +174,13 @@ impl<'a> Remote<'a> {
             Some(message) => format!("{status}: {}", client::one_line(message)),
             None => status.to_string(),
         };
+        let missing = |is_certain| HubError::MissingFile {
+            model: self.model(),
+            file: file.to_owned(),
+            is_certain,
+        };
         match (word(answer, "x-error-code"), status) {
-            (Some("EntryNotFound"), _) => self.missing(file),
+            (Some("EntryNotFound"), _) => missing(word(answer, "x-repo-commit").is_some()),
             (Some("RevisionNotFound"), _) => HubError::UnknownRevision { model },
             (Some("GatedRepo"), _) | (_, StatusCode::FORBIDDEN) => {
                 HubError::Refused { hub, model, why }
@@ -200,7 +197,7 @@ impl<'a> Remote<'a> {
             (_, StatusCode::NOT_FOUND) if file == files::CONFIG => {
                 HubError::UnknownModel { model, hub }
             }
-            (_, StatusCode::NOT_FOUND) => self.missing(file),
+            (_, StatusCode::NOT_FOUND) => missing(false),
             (_, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS) => {
                 HubError::Unreachable { hub, why }
             }

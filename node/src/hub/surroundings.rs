@@ -9,6 +9,8 @@ const ENDPOINT_DEFAULT: &str = "https://huggingface.co";
 const SILENCE_DEFAULT: Duration = Duration::from_secs(10);
 /// Some set those times to a year to mean "as long as it takes". A day without a byte is an end all the same.
 const SILENCE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// The largest token file that is read.
+const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// What the process's variables say of hubs.
 pub(super) struct Surroundings {
@@ -64,7 +66,7 @@ impl Surroundings {
         let kept = || {
             // Where `hf auth login` leaves it.
             let path = folder("HF_TOKEN_PATH").unwrap_or_else(|| home.join("token"));
-            let text = std::fs::read_to_string(path).ok()?;
+            let text = ultrakv_config::text::read(&path, TOKEN_FILE_BYTES_MAX).ok()?;
             let token = text.trim();
             (!token.is_empty()).then(|| token.to_owned())
         };

@@ -30,6 +30,8 @@ struct Shared {
     /// Whoever does not show it gets nothing.
     token: Mutex<Option<String>>,
     cut: Mutex<Option<Cut>>,
+    /// A file that gets a bare 404, as from a faulty mirror.
+    hidden: Mutex<Option<&'static str>>,
     asked: Mutex<Vec<Asked>>,
 }
 
@@ -88,6 +90,7 @@ impl Hub {
             files: Mutex::new(files.collect()),
             token: Mutex::default(),
             cut: Mutex::default(),
+            hidden: Mutex::default(),
             asked: Mutex::default(),
         });
         let address = at(&hub);
@@ -109,6 +112,11 @@ impl Hub {
     /// Breaks the next answer with weights off.
     pub(super) fn cut(&self, cut: Cut) {
         *self.shared.cut.lock() = Some(cut);
+    }
+
+    /// Responds to requests for this file with a bare 404.
+    pub(super) fn hide(&self, file: Option<&'static str>) {
+        *self.shared.hidden.lock() = file;
     }
 
     /// Changes what is said of a file, or sent.
@@ -236,6 +244,12 @@ fn hub_answer(shared: &Shared, asked: &Asked) -> Answer {
     }
     if ![COMMIT, "main"].contains(&revision) {
         return refused("404 Not Found", "RevisionNotFound", "Invalid rev id");
+    }
+    if *shared.hidden.lock() == Some(name) {
+        return Answer {
+            status: "404 Not Found",
+            ..Answer::default()
+        };
     }
     let files = shared.files.lock();
     let Some(file) = files.get(name) else {

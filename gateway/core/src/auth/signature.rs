@@ -15,6 +15,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, HeaderName, Method, Uri};
 use hyper::body::{Frame, SizeHint};
 use thiserror::Error;
+use ultrakv_config::text;
 
 use super::credential::{single, unauthorized};
 use super::scope::{Scopes, Word};
@@ -95,13 +96,8 @@ impl Signers {
     /// # Errors
     /// [`SignerFileError`].
     pub(crate) fn read(path: &Path) -> Result<Self, SignerFileError> {
-        let refused =
-            |reason: String| SignerFileError::Unreadable(format!("{}: {reason}", path.display()));
-        let found = std::fs::metadata(path).map_err(|error| refused(error.to_string()))?;
-        if found.len() > FILE_BYTES_MAX {
-            return Err(refused(format!("it is larger than {FILE_BYTES_MAX} bytes")));
-        }
-        let text = std::fs::read_to_string(path).map_err(|error| refused(error.to_string()))?;
+        let text = text::read(path, FILE_BYTES_MAX)
+            .map_err(|error| SignerFileError::Unreadable(format!("{}: {error}", path.display())))?;
         Self::parse(&text)
     }
 
@@ -132,7 +128,7 @@ impl Signers {
 
 impl Signer {
     fn parse(line: &str) -> Result<(String, Self), &'static str> {
-        let words: Vec<&str> = line.split_whitespace().collect();
+        let words = text::fields(line, 3);
         let [name, scopes, secret] = words.as_slice() else {
             return Err("it does not have exactly three fields");
         };

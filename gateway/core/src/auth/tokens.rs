@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use subtle::{Choice, ConditionallySelectable, ConstantTimeEq};
 use thiserror::Error;
-use ultrakv_config::{Origin, Warning};
+use ultrakv_config::{Origin, Warning, text};
 
 use super::scope::{ScopeError, Scopes, Word};
 
@@ -121,14 +121,13 @@ impl Tokens {
     /// # Errors
     /// [`TokenFileError`], for the operator to mend; a node must not start with half of its tokens.
     pub fn read(path: &Path, services: &BTreeSet<String>) -> Result<Self, TokenFileError> {
-        let unreadable = |source| TokenFileError::Unreadable {
-            path: path.to_owned(),
-            source,
-        };
-        if fs::metadata(path).map_err(unreadable)?.len() > FILE_BYTES_MAX {
-            return Err(TokenFileError::TooLarge);
-        }
-        let text = fs::read_to_string(path).map_err(unreadable)?;
+        let text = text::read(path, FILE_BYTES_MAX).map_err(|source| match source.kind() {
+            io::ErrorKind::FileTooLarge => TokenFileError::TooLarge,
+            _ => TokenFileError::Unreadable {
+                path: path.to_owned(),
+                source,
+            },
+        })?;
         Self::parse(&text, services)
     }
 
@@ -141,15 +140,10 @@ impl Tokens {
         let mut lines: Vec<usize> = Vec::new();
         for (line, content) in (1..).zip(text.lines()) {
             let content = content.split('#').next().unwrap_or_default();
-            let mut words = content.split_whitespace();
-            let (Some(service), token, None) = (words.next(), words.next(), words.next()) else {
-                match content.trim().is_empty() {
-                    true => continue,
-                    false => return Err(TokenFileError::Malformed { line }),
-                }
-            };
-            let Some(token) = token else {
-                return Err(TokenFileError::Malformed { line });
+            let (service, token) = match *text::fields(content, 2).as_slice() {
+                [] => continue,
+                [service, token] => (service, token),
+                _ => return Err(TokenFileError::Malformed { line }),
             };
             if token.chars().count() < TOKEN_CHARS_MIN {
                 return Err(TokenFileError::TooShort { line });
@@ -202,7 +196,7 @@ fn scopes(word: &str) -> Result<Scopes, ScopeError> {
     if word.contains(':') {
         word.split(',').map(str::parse::<Word>).collect()
     } else {
-        Ok(Scopes::whole(word))
+        Ok(Scopes::whole(&word.to_ascii_lowercase()))
     }
 }
 
@@ -264,6 +258,17 @@ mod tests {
         check("0123456789abcde", None);
         check("", None);
         assert!(!format!("{tokens:?}").contains("0123456789abcdef"));
+    }
+
+    #[test]
+    fn a_file_saved_on_windows_with_quotes_and_capitals_has_the_same_tokens() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let text = "\u{feff}Alpha \"0123456789abcdef\" # sales\r\n";
+        let bytes = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        fs::write(file.path(), bytes).expect("written");
+        let tokens = Tokens::read(file.path(), &services()).expect("the file is well formed");
+        let found = tokens.find(&digest("0123456789abcdef"));
+        assert_eq!(found.expect("a known token").1, &Scopes::whole("alpha"));
     }
 
     #[test]

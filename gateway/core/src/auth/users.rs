@@ -13,6 +13,7 @@ use std::path::Path;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::{Argon2, Params, PasswordHasher as _, PasswordVerifier as _};
 use thiserror::Error;
+use ultrakv_config::text;
 
 use super::scope::{ScopeError, Scopes, Word};
 
@@ -130,13 +131,8 @@ impl Users {
     /// # Errors
     /// [`UserFileError`].
     pub fn read(path: &Path) -> Result<Self, UserFileError> {
-        let refused =
-            |reason: String| UserFileError::Unreadable(format!("{}: {reason}", path.display()));
-        let found = std::fs::metadata(path).map_err(|error| refused(error.to_string()))?;
-        if found.len() > FILE_BYTES_MAX {
-            return Err(refused(format!("it is larger than {FILE_BYTES_MAX} bytes")));
-        }
-        let text = std::fs::read_to_string(path).map_err(|error| refused(error.to_string()))?;
+        let text = text::read(path, FILE_BYTES_MAX)
+            .map_err(|error| UserFileError::Unreadable(format!("{}: {error}", path.display())))?;
         Self::parse(&text)
     }
 
@@ -181,7 +177,7 @@ impl Users {
 
 impl User {
     fn parse(line: &str) -> Result<Self, &'static str> {
-        let words: Vec<&str> = line.split_whitespace().collect();
+        let words = text::fields(line, 3);
         let [name, scopes, digest] = words.as_slice() else {
             return Err("it does not have exactly three fields");
         };

@@ -1,7 +1,5 @@
 //! Selects the model shape to plan for: from flags, a model's `config.json`, the `kv_cache` keys, or the built-in model.
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
 
 use serde::Deserialize;
@@ -95,13 +93,10 @@ fn of_model(given: &Path) -> Result<Found, Failure> {
 fn of_folder(folder: &Path) -> Result<Found, Failure> {
     let path = folder.join("config.json");
     let shown = path.display().to_string();
-    let mut text = String::new();
-    File::open(&path)
-        .and_then(|file| file.take(CONFIG_BYTES_MAX).read_to_string(&mut text))
-        .map_err(|error| {
-            Failure::new(Status::Failed, format!("{shown}: cannot be read: {error}"))
-                .hint("give a model directory in the Hugging Face layout")
-        })?;
+    let text = ultrakv_config::text::read(&path, CONFIG_BYTES_MAX).map_err(|error| {
+        Failure::new(Status::Failed, format!("{shown}: cannot be read: {error}"))
+            .hint("give a model directory in the Hugging Face layout")
+    })?;
     of_config(&text, shown)
 }
 

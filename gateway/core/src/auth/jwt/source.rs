@@ -46,11 +46,14 @@ impl Source {
             let path = PathBuf::from(text);
             let files = vec![path.clone()];
             let read = move || {
-                let bytes = std::fs::read(&path).map_err(|error| KeysError::Unreadable {
-                    path: path.clone(),
-                    reason: error.to_string(),
+                let bytes_max = u64::try_from(BYTES_MAX).unwrap_or(u64::MAX);
+                let text = ultrakv_config::text::read(&path, bytes_max).map_err(|error| {
+                    KeysError::Unreadable {
+                        path: path.clone(),
+                        reason: error.to_string(),
+                    }
                 })?;
-                KeySet::parse(&bytes)
+                KeySet::parse(text.as_bytes())
             };
             return Followed::new("auth.jwt_keys", files, read).map(Self::File);
         }
