@@ -1,9 +1,7 @@
 //! Adapts the embedded engine to the model backend interface.
-//!
-//! Chat templates are rendered without the date, because a prompt that contains today's date shares no prefix with yesterday's.
 
 use bytes::Bytes;
-use ultrakv_actors::Entropy;
+use ultrakv_actors::{Clock, Entropy};
 use ultrakv_cache::KeyInputs;
 use ultrakv_gateway_inference::backend::{
     Backend, ChatMessage, Filters, Generation, ModelCard, Prefill, SealedBlock, Step,
@@ -18,6 +16,8 @@ pub struct EmbeddedBackend {
     card: ModelCard,
     key_inputs: KeyInputs,
     entropy: Entropy,
+    /// For templates that call `strftime_now`.
+    clock: Clock,
 }
 
 impl EmbeddedBackend {
@@ -36,6 +36,7 @@ impl EmbeddedBackend {
             card,
             engine,
             entropy,
+            clock: Clock::machine(),
         }
     }
 
@@ -63,6 +64,10 @@ impl Backend for EmbeddedBackend {
         &self.key_inputs
     }
 
+    fn text_identity(&self) -> [u8; 32] {
+        self.engine.text_identity()
+    }
+
     fn render_chat(&self, messages: &[ChatMessage]) -> Result<String, ProcessError> {
         let messages: Vec<_> = messages
             .iter()
@@ -72,9 +77,11 @@ impl Backend for EmbeddedBackend {
                 name: message.name.clone(),
             })
             .collect();
-        let rendered = self
-            .engine
-            .render_chat(&messages, &model::ChatOptions::default());
+        let options = model::ChatOptions {
+            now_unix_s: i64::try_from(self.clock.unix().seconds()).ok(),
+            ..model::ChatOptions::default()
+        };
+        let rendered = self.engine.render_chat(&messages, &options);
         rendered.map_err(|error| unsuitable(Fault::Prompt, &error))
     }
 

@@ -1,7 +1,6 @@
 //! An outbound target: its URL, connections, limits and statistics.
 
 use std::error::Error as _;
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -616,8 +615,8 @@ fn places(calls_max: u32) -> usize {
 
 /// The header that shows the token of a file.
 fn token(path: &Path) -> Result<HeaderValue, String> {
-    let text = fs::read_to_string(path).map_err(|error| error.to_string())?;
-    let token = text.trim_start_matches('\u{feff}').trim();
+    let text = ultrakv_config::text::read(path, 1 << 20).map_err(|error| error.to_string())?;
+    let token = text.trim();
     let plain = !token.is_empty()
         && token.len() <= TOKEN_BYTES_MAX
         && token.bytes().all(|byte| byte.is_ascii_graphic());

@@ -169,6 +169,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Everything besides tokens that decides the contents of its blocks.
     fn key_inputs(&self) -> &KeyInputs;
 
+    /// A digest of its tokenizer, chat template and end tokens, on which cached responses depend.
+    fn text_identity(&self) -> [u8; 32] {
+        [0; 32]
+    }
+
     /// A conversation as the text that its chat template makes of it, ready for an answer.
     ///
     /// # Errors

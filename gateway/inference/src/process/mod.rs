@@ -397,8 +397,8 @@ fn magnitude(time: Duration) -> u8 {
 /// contents of its blocks. Of servers nothing but the name is known.
 fn identity(model: &Model) -> Vec<u8> {
     let name = model.card().name.as_bytes();
-    let inputs = match model {
-        Model::Own(backend) => backend.key_inputs(),
+    let (inputs, text) = match model {
+        Model::Own(backend) => (backend.key_inputs(), backend.text_identity()),
         Model::Servers(_) => return [b"servers of ", name].concat(),
     };
     let KeyInputs {
@@ -409,7 +409,7 @@ fn identity(model: &Model) -> Vec<u8> {
         block_tokens,
     } = inputs;
     let mut identity = Vec::new();
-    for fixed in [weights, adapter, rope] {
+    for fixed in [weights, adapter, rope, &text] {
         identity.extend_from_slice(fixed);
     }
     identity.extend_from_slice(&layout.encode());
