@@ -1,7 +1,8 @@
 //! Text analysis for the Content Redundancy Detector: counts, repetition, similarity, readability and quality.
 //!
-//! Everything runs in linear time for any text: [`Analysis::steps`] counts the steps, and a property test limits them to
-//! [`STEPS_PER_BYTE_MAX`]. Words, characters and case follow Unicode. Readability supports Spanish and English.
+//! Apart from lookups in ordered sets, everything runs in linear time for any text: [`Analysis::steps`] counts the steps, and
+//! a property test limits them to [`STEPS_PER_BYTE_MAX`]. Words, characters and case follow Unicode, and comparisons ignore case
+//! and accents. Readability supports Spanish and English.
 //!
 //! ```
 //! use ultrakv_services::analysis::{Options, Text, analyze};
@@ -14,9 +15,12 @@
 //! # Ok::<(), ultrakv_services::analysis::AnalysisError>(())
 //! ```
 
+mod copies;
+mod label;
 mod language;
 mod message;
 mod minhash;
+mod noise;
 mod prepared;
 mod quality;
 mod readability;
@@ -29,7 +33,10 @@ mod text;
 mod vocabulary;
 mod work;
 
+pub use copies::{Containment, containment};
+pub use label::named_label;
 pub use language::Language;
+pub(crate) use language::language_tag;
 pub use message::Tongue;
 pub use minhash::{Estimate, SIGNATURE_PLACES, Signature};
 pub use quality::{Rating, Suggestion};
@@ -40,6 +47,7 @@ pub use report::{
 pub use shingle::{SHINGLE_WORDS_DEFAULT, SHINGLE_WORDS_MAX, Width};
 pub use similarity::{COMMON_WORDS_MAX, CommonWord, EXACT_SHINGLES_MAX, Similarity, similarity};
 pub use text::{AnalysisError, TEXT_CHARACTERS_MAX, TEXT_CHARACTERS_MIN, Text};
+pub(crate) use vocabulary::unaccented;
 pub use work::Work;
 
 /// Most steps that [`analyze`] or [`quality`] takes for a byte of text: some ten passes, the tables' probes, and the looks into six lists

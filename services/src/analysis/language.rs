@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::prepared::Prepared;
+use super::text::Text;
 use super::vocabulary::Vocabulary;
 use super::work::Work;
 
@@ -51,6 +52,11 @@ const LISTED: [(Language, &str); 6] = [
     (Language::Other, GERMAN),
 ];
 
+/// The language tags of [`LISTED`], in its order.
+const TAGS: [&str; LISTED.len()] = ["es", "en", "pt", "fr", "it", "de"];
+/// Stop words from which a text is tagged as another language than Spanish or English.
+const OTHER_HITS_MIN: u64 = 5;
+
 impl Language {
     /// Guesses the language of a text.
     pub(crate) fn of(prepared: &Prepared, vocabulary: &Vocabulary, work: &mut Work) -> Self {
@@ -68,29 +74,7 @@ impl Language {
     }
 
     fn of_counts(counts: &[u32], vocabulary: &Vocabulary, work: &mut Work) -> Self {
-        let mut hits = [0_u64; LISTED.len()];
-        let mut words = 0_u64;
-        for (number, count) in (0_u32..).zip(counts) {
-            let count = u64::from(*count);
-            words += count;
-            let word = vocabulary.word(number);
-            work.add(LISTED.len());
-            for (hit, (_, list)) in hits.iter_mut().zip(LISTED) {
-                *hit += if lists(list, word) { count } else { 0 };
-            }
-        }
-        let mut order: Vec<(u64, Self)> = hits
-            .into_iter()
-            .zip(LISTED.map(|(language, _)| language))
-            .collect();
-        order.sort_by_key(|(hits, _)| std::cmp::Reverse(*hits));
-        let (best, language) = order.first().copied().unwrap_or((0, Self::Other));
-        let next = order.get(1).map_or(0, |(hits, _)| *hits);
-        if best * 20 >= words.max(1) && best * 10 >= next * 11 {
-            language
-        } else {
-            Self::Other
-        }
+        winner(counts, vocabulary, work).map_or(Self::Other, |(_, language, _)| language)
     }
 
     /// Whether a folded word only joins others in this language.
@@ -101,6 +85,60 @@ impl Language {
     }
 }
 
+/// The listed language that wins, if one does: its matches, its variant and its tag.
+fn winner(
+    counts: &[u32],
+    vocabulary: &Vocabulary,
+    work: &mut Work,
+) -> Option<(u64, Language, &'static str)> {
+    let mut hits = [0_u64; LISTED.len()];
+    let mut words = 0_u64;
+    for (number, count) in (0_u32..).zip(counts) {
+        let count = u64::from(*count);
+        words += count;
+        let word = vocabulary.word(number);
+        work.add(LISTED.len());
+        for (hit, (_, list)) in hits.iter_mut().zip(LISTED) {
+            *hit += if lists(list, word) { count } else { 0 };
+        }
+    }
+    let mut order = Vec::from_iter(hits.into_iter().zip(LISTED).zip(TAGS));
+    order.sort_by_key(|((hits, _), _)| std::cmp::Reverse(*hits));
+    let ((best, (language, _)), tag) = *order.first()?;
+    let ((next, _), _) = *order.get(1)?;
+    (best * 20 >= words.max(1) && best * 10 >= next * 11).then_some((best, language, tag))
+}
+
+/// The tag of a text's language, if that can be guessed. Where stop words do not decide, spellings that only Spanish has do.
+pub(crate) fn language_tag(text: &Text) -> Option<&'static str> {
+    let work = &mut Work::default();
+    let mut vocabulary = Prepared::vocabulary(&[text], 0);
+    let prepared = Prepared::of(text, &mut vocabulary, work);
+    match winner(&prepared.counts(vocabulary.len(), work), &vocabulary, work) {
+        Some((hits, language, tag)) if language != Language::Other || hits >= OTHER_HITS_MIN => {
+            Some(tag)
+        }
+        _ => {
+            let mut marks = ["ñ", "¿", "¡", "ión"].into_iter();
+            marks
+                .any(|mark| text.composed().contains(mark))
+                .then_some("es")
+        }
+    }
+}
+
+/// How many of a text's words are stop words of any listed language.
+pub(crate) fn stop_words(prepared: &Prepared, vocabulary: &Vocabulary, work: &mut Work) -> usize {
+    let counts = prepared.counts(vocabulary.len(), work);
+    work.add(counts.len() * LISTED.len());
+    let is_listed = |word: &str| LISTED.iter().any(|(_, list)| lists(list, word));
+    (0_u32..)
+        .zip(counts)
+        .filter(|(number, _)| is_listed(vocabulary.word(*number)))
+        .filter_map(|(_, count)| usize::try_from(count).ok())
+        .sum()
+}
+
 /// Whether a list holds a word. Lists have about a hundred words of a few letters, so that a look costs a constant.
 fn lists(list: &str, word: &str) -> bool {
     const LISTED_BYTES_MAX: usize = 12;
@@ -109,7 +147,6 @@ fn lists(list: &str, word: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::text::Text;
     use super::*;
 
     fn guess(raw: &str) -> Language {

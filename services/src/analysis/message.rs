@@ -47,8 +47,8 @@ impl Suggestion {
         match self {
             Self::AddWords => (
                 "add_words",
-                "El texto no tiene palabras.",
-                "The text has no words.",
+                "El texto tiene pocas palabras reales, o ninguna.",
+                "The text has few or no real words.",
             ),
             Self::AddDetail => (
                 "add_detail",

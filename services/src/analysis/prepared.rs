@@ -2,6 +2,7 @@
 
 use unicode_segmentation::UnicodeSegmentation;
 
+use super::noise::is_noise;
 use super::structure::Structure;
 use super::text::Text;
 use super::vocabulary::Vocabulary;
@@ -12,6 +13,9 @@ use super::work::Work;
 /// # Source
 /// C. H. Björnsson, *Läsbarhet* (1968), the measure LIX.
 const LONG_WORD_LETTERS: usize = 6;
+
+/// The last letter of the Unicode block Latin Extended-B.
+const LATIN_LAST: char = '\u{24f}';
 
 /// A text taken apart.
 #[derive(Debug)]
@@ -26,6 +30,10 @@ pub(crate) struct Prepared {
     pub(crate) letters: usize,
     pub(crate) capitals: usize,
     pub(crate) long_words: usize,
+    /// Words that look like random letters.
+    pub(crate) noise_words: usize,
+    /// Words in other scripts than Latin.
+    pub(crate) non_latin_words: usize,
 }
 
 impl Prepared {
@@ -45,6 +53,8 @@ impl Prepared {
             letters: 0,
             capitals: 0,
             long_words: 0,
+            noise_words: 0,
+            non_latin_words: 0,
         };
         work.add(composed.len());
         for letter in composed.chars().filter(|letter| letter.is_alphabetic()) {
@@ -58,6 +68,9 @@ impl Prepared {
             for word in sentence.unicode_words() {
                 prepared.words.push(vocabulary.number(word, work));
                 prepared.long_words += usize::from(word.chars().count() > LONG_WORD_LETTERS);
+                prepared.noise_words += usize::from(is_noise(word));
+                prepared.non_latin_words +=
+                    usize::from(word.starts_with(|first| first > LATIN_LAST));
             }
             let words = prepared.words.len() - before;
             if words > 0 {

@@ -8,7 +8,13 @@
 //!   and Heaps' law;
 //! - *rhythm*: 100 up to a mean of 20 words per sentence, 0 from 45, and linear in between.
 //!
-//! The weights are this project's own choice.
+//! Noise would do well on all four, so the score is then limited:
+//!
+//! - to 79 (*good*) if readability is not measured;
+//! - to 59 (*fair*) if a text in Latin script has almost no stop words, or almost nothing else;
+//! - linearly down to 0 as the share of words that look like random letters grows from 20 % to 50 %.
+//!
+//! The weights and limits are this project's own choice.
 
 use serde::Serialize;
 
@@ -48,7 +54,7 @@ impl Rating {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Suggestion {
-    /// The text has no words.
+    /// The text has no words, or mostly random letters.
     AddWords,
     /// Fewer than 50 words.
     AddDetail,
@@ -81,6 +87,7 @@ impl Quality {
     pub(crate) fn of(
         prepared: &Prepared,
         distinct: usize,
+        stop_words: usize,
         redundancy: f64,
         language: Language,
         readability: Option<&Readability>,
@@ -103,6 +110,7 @@ impl Quality {
             2.0
         };
         let tests = [
+            (2 * prepared.noise_words > words, Suggestion::AddWords),
             (words < 50, Suggestion::AddDetail),
             (redundancy > 0.2, Suggestion::RemoveRepetition),
             (variety < 0.5, Suggestion::VaryVocabulary),
@@ -122,14 +130,33 @@ impl Quality {
             ),
             (language == Language::Other, Suggestion::LanguageUnknown),
         ];
+        let score = 0.35 * ease + 0.35 * freshness + 0.15 * 100.0 * variety + 0.15 * rhythm;
         Self {
-            score: 0.35 * ease + 0.35 * freshness + 0.15 * 100.0 * variety + 0.15 * rhythm,
+            score: score.min(score_max(prepared, stop_words, readability.is_some())),
             suggestions: tests
                 .into_iter()
                 .filter_map(|(applies, suggestion)| applies.then_some(suggestion))
                 .collect(),
         }
     }
+}
+
+/// The highest score that the evidence of real language in a text allows.
+fn score_max(prepared: &Prepared, stop_words: usize, has_readability: bool) -> f64 {
+    let words = prepared.words.len();
+    let is_latin = 2 * prepared.non_latin_words < words;
+    let is_prose = !is_latin || (0.05..=0.9).contains(&share(stop_words, words));
+    let limit = match (is_prose, has_readability) {
+        (true, true) => 100.0,
+        (true, false) => 79.0,
+        (false, _) => 59.0,
+    };
+    // One odd word says nothing, however short the text is.
+    let noise = match prepared.noise_words {
+        1 if words > 1 => 0.0,
+        count => share(count, words),
+    };
+    limit * ((0.5 - noise) / 0.3).clamp(0.0, 1.0)
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 use md5::{Digest, Md5};
 use serde::Serialize;
 
-use super::language::Language;
+use super::copies::{duplicated_share, repeats_a_paragraph};
+use super::language::{Language, stop_words};
 use super::prepared::Prepared;
 use super::quality::{Quality, Rating, Suggestion};
 use super::readability::{Readability, complexity, lix, sentence_lengths};
@@ -74,7 +75,8 @@ pub struct Analysis {
     pub unique_words: usize,
     /// The fraction of shingles that already occurred, 0..1.
     pub redundancy_score: f64,
-    /// Whether that reaches the threshold asked for.
+    /// Whether that score, or the share of words in passages that occur twice, reaches the threshold; or a paragraph is repeated
+    /// word for word.
     pub is_redundant: bool,
     /// That threshold.
     pub threshold: f64,
@@ -129,13 +131,12 @@ pub fn analyze(text: &Text, options: &Options) -> Result<Analysis, AnalysisError
     options.check()?;
     let mut work = Work::default();
     let (prepared, vocabulary, language) = take_apart(text, options, &mut work);
-    let shingles = Shingles::of(
-        &prepared.words,
-        options.width,
-        options.table_seed,
-        &mut work,
-    );
+    let words = vocabulary.ignoring_accents(&prepared.words, &mut work);
+    let shingles = Shingles::of(&words, options.width, options.table_seed, &mut work);
     let redundancy_score = shingles.redundancy();
+    let share_max = redundancy_score.max(duplicated_share(&words, &mut work));
+    let is_redundant = (shingles.total() > 0 && share_max >= options.threshold)
+        || repeats_a_paragraph(&words, &prepared.sentence_words, &mut work);
     let repeated = shingles.repeated(REPEATED_MAX, &mut work);
     let counts = prepared.counts(vocabulary.len(), &mut work);
     work.add(text.composed().len());
@@ -147,7 +148,7 @@ pub fn analyze(text: &Text, options: &Options) -> Result<Analysis, AnalysisError
         paragraph_count: prepared.paragraphs,
         unique_words: vocabulary.len(),
         redundancy_score,
-        is_redundant: shingles.total() > 0 && redundancy_score >= options.threshold,
+        is_redundant,
         threshold: options.threshold,
         shingle_words: options.width.words(),
         repeated: repeated
@@ -171,18 +172,15 @@ pub fn quality(text: &Text, options: &Options) -> Result<QualityReport, Analysis
     options.check()?;
     let mut work = Work::default();
     let (prepared, vocabulary, language) = take_apart(text, options, &mut work);
-    let shingles = Shingles::of(
-        &prepared.words,
-        options.width,
-        options.table_seed,
-        &mut work,
-    );
+    let words = vocabulary.ignoring_accents(&prepared.words, &mut work);
+    let shingles = Shingles::of(&words, options.width, options.table_seed, &mut work);
     let redundancy_score = shingles.redundancy();
     let readability = Readability::of(&prepared, &vocabulary, language, &mut work);
     let distinct = vocabulary.len();
     let quality = Quality::of(
         &prepared,
         distinct,
+        stop_words(&prepared, &vocabulary, &mut work),
         redundancy_score,
         language,
         readability.as_ref(),

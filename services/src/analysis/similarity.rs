@@ -49,7 +49,7 @@ pub struct CommonWord {
     pub count: u32,
 }
 
-/// Compares two texts.
+/// Compares two texts, ignoring case and accents.
 ///
 /// # Errors
 /// [`AnalysisError::BadThreshold`].
@@ -62,10 +62,16 @@ pub fn similarity(
     let seed = options.table_seed;
     let mut work = Work::default();
     let mut vocabulary = Prepared::vocabulary(&[one, other], seed);
-    let prepared = [
+    let mut prepared = [
         Prepared::of(one, &mut vocabulary, &mut work),
         Prepared::of(other, &mut vocabulary, &mut work),
     ];
+    let language = options
+        .language
+        .unwrap_or_else(|| Language::of_two(&prepared, &vocabulary, &mut work));
+    for text in &mut prepared {
+        text.words = vocabulary.ignoring_accents(&text.words, &mut work);
+    }
     let [first, second] = &prepared;
     let shortest = first.words.len().min(second.words.len()).max(1);
     let width = Width::new(options.width.words().min(shortest))?;
@@ -90,9 +96,6 @@ pub fn similarity(
     let counts = prepared
         .each_ref()
         .map(|text| text.counts(vocabulary.len(), &mut work));
-    let language = options
-        .language
-        .unwrap_or_else(|| Language::of_two(&prepared, &vocabulary, &mut work));
     let [first_counts, second_counts] = &counts;
     let used = |counts: &[u32]| counts.iter().filter(|count| **count > 0).count();
     let both: Vec<u32> = first_counts

@@ -1,5 +1,7 @@
 //! Tests of the whole analysis: step bounds on adversarial texts, complete reports, and independence of the hash seed.
 
+mod verdicts;
+
 use proptest::prelude::*;
 
 use super::*;

@@ -3,6 +3,8 @@
 //! The word table here and the shingle table in [`super::shingle`] both use [`Table`]: open addressing, with one exact comparison
 //! per probe. The hash only selects the position, so results never depend on it.
 
+use std::collections::BTreeMap;
+
 use unicode_normalization::UnicodeNormalization;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -97,6 +99,21 @@ impl Vocabulary {
         at(&self.words, number).unwrap_or_default()
     }
 
+    /// The same words, each replaced by the first word of the vocabulary that differs from it at most in accents.
+    pub(crate) fn ignoring_accents(&self, words: &[u32], work: &mut Work) -> Vec<u32> {
+        let mut first = BTreeMap::new();
+        let numbered = (0_u32..).zip(&self.words);
+        let merged: Vec<u32> = numbered
+            .map(|(number, word)| {
+                work.add(word.len());
+                *first.entry(unaccented(word)).or_insert(number)
+            })
+            .collect();
+        work.add(words.len());
+        let merge = |word: &u32| merged.get(usize::try_from(*word).ok()?).copied();
+        words.iter().filter_map(merge).collect()
+    }
+
     /// How many distinct words there are.
     pub(crate) fn len(&self) -> usize {
         self.words.len()
@@ -117,6 +134,15 @@ pub(crate) fn fold(word: &str) -> String {
         return word.to_ascii_lowercase();
     }
     caseless::default_case_fold_str(word).nfc().collect()
+}
+
+/// A text as typed on a plain keyboard: without diacritics and soft hyphens, and with straight apostrophes. The marks of other
+/// scripts than Latin, Greek and Cyrillic stay, because they are often vowels.
+pub(crate) fn unaccented(text: &str) -> String {
+    text.nfd()
+        .filter(|letter| !matches!(letter, '\u{300}'..='\u{36f}' | '\u{ad}'))
+        .map(|letter| if letter == '’' { '\'' } else { letter })
+        .collect()
 }
 
 #[cfg(test)]

@@ -1,0 +1,64 @@
+//! Reads a label, such as a sentiment, from a model's answer.
+
+use std::collections::BTreeMap;
+
+use unicode_segmentation::UnicodeSegmentation;
+
+use super::vocabulary::{fold, unaccented};
+
+/// Words that negate a label or leave it open, in English and Spanish.
+const DOUBTS: [&str; 12] = [
+    "not", "no", "non", "never", "neither", "nor", "cannot", "or", "whether", "ni", "nunca", "o",
+];
+
+/// The label that an answer names, if it names exactly one, and neither negates nor questions it. `labels` maps each label to its
+/// other spellings.
+#[must_use]
+pub fn named_label<'a>(answer: &str, labels: &'a BTreeMap<String, Vec<String>>) -> Option<&'a str> {
+    let answer_words = spaced(answer);
+    let mut named = labels.iter().filter_map(|(label, others)| {
+        let spellings = others.iter().chain([label]);
+        let positions = spellings.filter_map(|spelling| answer_words.find(&spaced(spelling)));
+        Some((label.as_str(), positions.min()?))
+    });
+    let (label, position) = named.next()?;
+    let mut before = answer_words.get(..position)?.split(' ');
+    let is_doubted = before.any(|word| DOUBTS.contains(&word) || word.ends_with("n't"));
+    (named.next().is_none() && !is_doubted && !answer.contains('?')).then_some(label)
+}
+
+/// A text's words in plain lower case, each between spaces, so that only whole words match.
+fn spaced(text: &str) -> String {
+    let plain = unaccented(&fold(text)).replace('_', " ");
+    format!(" {} ", Vec::from_iter(plain.unicode_words()).join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_answer_that_names_one_label_is_that_label() {
+        let labels = BTreeMap::from([
+            ("positive".to_owned(), vec!["positivo".to_owned()]),
+            ("negative".to_owned(), Vec::new()),
+            ("not_sure".to_owned(), Vec::new()),
+        ]);
+        for (answer, expected) in [
+            (" Negative\n", Some("negative")),
+            ("The text is **positive**.", Some("positive")),
+            ("Es POSITIVO.", Some("positive")),
+            ("Negative: the guest will not return", Some("negative")),
+            ("Not sure.", Some("not_sure")),
+            ("positive or negative", None),
+            ("It is not positive.", None),
+            ("It isn’t negative.", None),
+            ("Is it positive?", None),
+            ("positively so", None),
+            ("she had b", None),
+            ("", None),
+        ] {
+            assert_eq!(named_label(answer, &labels), expected, "{answer}");
+        }
+    }
+}
