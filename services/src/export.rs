@@ -22,6 +22,7 @@ mod document;
 mod docx;
 mod error;
 mod html;
+mod loss;
 mod markdown;
 mod markup;
 mod parse;
@@ -40,6 +41,7 @@ pub use document::{
     SECTIONS_MAX, Section, SectionSource, Source, TITLE_CHARACTERS_MAX, VALUE_CHARACTERS_MAX,
 };
 pub use error::ExportError;
+pub use loss::warnings;
 pub use pdf::PAGES_MAX;
 pub use score::{Fault, Scores, blocks, validate};
 pub use stamp::Stamp;
@@ -149,10 +151,17 @@ pub fn file_name(title: &str, format: Format) -> String {
     clean::file_name(title, format.extension())
 }
 
-/// Writes a document. Equal documents give equal bytes.
+/// A file name in ASCII letters, digits and `._-`, for clients that read no other.
+#[must_use]
+pub fn ascii_file_name(name: &str) -> String {
+    let is_safe = |letter: char| letter.is_ascii_alphanumeric() || ".-".contains(letter);
+    crate::analysis::unaccented(name).replace(|letter| !is_safe(letter), "_")
+}
+
+/// Writes a document. Equal documents give equal bytes. [`warnings`] lists what the file lacks.
 ///
 /// # Errors
-/// [`ExportError::Unwritable`] and [`ExportError::TooManyPages`] for PDF, [`ExportError::Writer`] where a writer fails.
+/// [`ExportError::TooManyPages`] for PDF, [`ExportError::Writer`] where a writer fails.
 pub fn render(document: &Document, format: Format) -> Result<File, ExportError> {
     let bytes = match format {
         Format::Pdf => pdf::write(document)?,

@@ -153,6 +153,49 @@ fn poppler_reads_the_pdf() {
 }
 
 #[test]
+fn pdf_tables_keep_words_whole_and_missing_characters_are_replaced() {
+    let Some(program) = program("pdftotext", &["-v"]) else {
+        return;
+    };
+    let remark = "Entrega prevista cuando termine la obra del almacén y llegue la nueva maquinaria";
+    // They fit as they are, in a smaller font, and only as several tables.
+    for columns in [3, 7, 31] {
+        let head = Vec::from_iter((0..columns).map(|at| format!("Almacén{at}")));
+        let cells = Vec::from_iter((0..columns).map(|at| format!("2027-01-{at:02}")));
+        let content = format!(
+            "| {} | Observaciones |\n{}|---|\n| {} | {remark} |\n\nListo ★🚀",
+            head.join(" | "),
+            "|---".repeat(columns),
+            cells.join(" | "),
+        );
+        let source = Source {
+            title: "Existencias".to_owned(),
+            sections: vec![SectionSource {
+                heading: String::new(),
+                content,
+            }],
+            ..Source::default()
+        };
+        let document = Document::read(&source).expect("it is within bounds");
+        let pdf = render(&document, Format::Pdf).expect("it can be written");
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        fs::write(file.path(), pdf.bytes).expect("the file takes it");
+        let text = output(
+            &program,
+            &["-layout", &file.path().display().to_string(), "-"],
+        );
+        let found = Vec::from_iter(text.split_whitespace());
+        let words = head.iter().chain(&cells).map(String::as_str);
+        for word in words
+            .chain(remark.split(' '))
+            .chain(["Observaciones", "\u{fffd}\u{fffd}"])
+        {
+            assert!(found.contains(&word), "{word} is not in {text}");
+        }
+    }
+}
+
+#[test]
 fn unrtf_reads_the_rtf() {
     let Some(program) = program("unrtf", &["--version"]) else {
         return;

@@ -9,6 +9,7 @@ use super::clean;
 use super::error::ExportError;
 use super::parse::{Notes, markdown};
 use super::stamp::Stamp;
+use crate::analysis::{Text, language_tag};
 
 /// Longest title or heading in characters: two lines of a page.
 pub const TITLE_CHARACTERS_MAX: usize = 300;
@@ -37,10 +38,27 @@ pub struct Source {
     pub branding: Branding,
     /// What it is.
     pub document_type: Option<DocumentType>,
-    /// Its language as a tag: `es`, `en-GB`. Spanish where none is given.
+    /// Its language as a tag: `es`, `en-GB`. Without one, it is guessed from the text, or else Spanish.
     pub language: Option<String>,
     /// When it was made, in seconds since 1970; told only where given, so that equal documents give equal files.
     pub created_s: Option<u64>,
+}
+
+impl Source {
+    /// Its language tag: the one given, or else the one guessed from the beginning of its text, or else `fallback`.
+    #[must_use]
+    pub fn language_or<'a>(&'a self, fallback: &'a str) -> &'a str {
+        const SAMPLE_CHARACTERS: usize = 4000;
+        let guess = || {
+            let sections = self.sections.iter();
+            let parts = sections.flat_map(|section| [&section.heading, &section.content]);
+            let parts = std::iter::once(&self.title).chain(parts);
+            let letters = parts.flat_map(|part| part.chars().chain(['\n']));
+            let sample: String = letters.take(SAMPLE_CHARACTERS).collect();
+            language_tag(&Text::new(&sample).ok()?)
+        };
+        self.language.as_deref().or_else(guess).unwrap_or(fallback)
+    }
 }
 
 /// A section as a caller sends it.
@@ -260,7 +278,7 @@ impl Document {
         };
         Ok(Self {
             title,
-            language: language(source.language.as_deref().unwrap_or("es"))?,
+            language: language(source.language_or("es"))?,
             document_type: source.document_type,
             created: source.created_s.map(Stamp::of_unix_s),
             metadata: metadata(&source.metadata)?,

@@ -38,7 +38,7 @@ pub enum ExportError {
         /// What was given, cut to 16 characters.
         name: String,
     },
-    /// Characters that the format's fonts lack.
+    /// Characters that the format's fonts lack. No writer returns this: they are replaced, and listed by [`super::warnings`].
     #[error("pdf cannot show {characters}")]
     Unwritable {
         /// The first of them, each with its code point.

@@ -1,13 +1,13 @@
 //! Parses a section's Markdown into blocks.
 //!
 //! Raw HTML is treated as text. Links other than `http`, `https` and `mailto` lose their target and keep their text. Images are
-//! replaced by their description, since nothing is fetched. Nesting deeper than [`DEPTH_MAX`] is flattened, which bounds the
-//! writers' recursion.
+//! replaced by their description, since nothing is fetched. Footnotes stay where they are written, as text after `[label]`.
+//! Nesting deeper than [`DEPTH_MAX`] is flattened, which bounds the writers' recursion.
 //!
 //! # Source
-//! CommonMark 0.31 with GitHub's tables, strikethrough and task lists, as pulldown-cmark reads them.
+//! CommonMark 0.31 with GitHub's tables, footnotes, strikethrough and task lists, as pulldown-cmark reads them.
 
-use pulldown_cmark::{Alignment, CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
+use pulldown_cmark::{Alignment, CodeBlockKind, Event, LinkType, Options, Parser, Tag, TagEnd};
 
 use super::block::{Align, Block, Look, Span, Table};
 use super::error::ExportError;
@@ -20,7 +20,7 @@ const COLUMNS_MAX: usize = 32;
 const LEVEL_MIN: u8 = 3;
 const LEVEL_MAX: u8 = 6;
 
-/// What reading noticed, for the scores.
+/// What reading noticed, for the scores and the warnings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Notes {
     /// Pictures without a description.
@@ -31,14 +31,39 @@ pub(crate) struct Notes {
     pub(crate) html: usize,
     /// Headings that skipped a level.
     pub(crate) levels_skipped: usize,
+    /// Pictures, with or without a description.
+    pub(crate) pictures: usize,
+    /// Footnote definitions.
+    pub(crate) footnotes: usize,
+    /// Links with a title, which no format keeps.
+    pub(crate) link_titles: usize,
+    /// Table rows with more cells than the head.
+    pub(crate) rows_cut: usize,
+    /// Lists and quotations nested too deeply.
+    pub(crate) flattened: usize,
+    /// Passages that are struck through.
+    pub(crate) struck: usize,
 }
 
 /// Reads a section's content, cleaned.
 pub(crate) fn markdown(content: &str, notes: &mut Notes) -> Result<Vec<Block>, ExportError> {
-    let options =
-        Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
+    let options = Options::ENABLE_TABLES
+        | Options::ENABLE_STRIKETHROUGH
+        | Options::ENABLE_TASKLISTS
+        | Options::ENABLE_FOOTNOTES;
     let mut reader = Reader::new(notes);
-    for event in Parser::new_ext(content, options) {
+    let mut cell_end = 0;
+    for (event, range) in Parser::new_ext(content, options).into_offset_iter() {
+        match event {
+            Event::End(TagEnd::TableCell) => cell_end = range.end,
+            // The parser has no event for surplus cells: they are what follows the last cell.
+            Event::End(TagEnd::TableRow) => {
+                let rest = content.get(cell_end..range.end).unwrap_or_default();
+                let is_cut = rest.contains(|letter: char| letter != '|' && !letter.is_whitespace());
+                reader.notes.rows_cut += usize::from(is_cut);
+            }
+            _ => {}
+        }
         reader.read(event)?;
     }
     reader.flush();
@@ -72,6 +97,8 @@ struct Reader<'n> {
     table: Option<Table>,
     row: Vec<Vec<Span>>,
     picture_text: Option<usize>,
+    /// Whether the open paragraph is a footnote's label, which the footnote's first paragraph continues.
+    is_label: bool,
     level: u8,
     notes: &'n mut Notes,
 }
@@ -94,6 +121,7 @@ impl<'n> Reader<'n> {
             table: None,
             row: Vec::new(),
             picture_text: None,
+            is_label: false,
             level: LEVEL_MIN - 1,
             notes,
         }
@@ -113,14 +141,13 @@ impl<'n> Reader<'n> {
                 self.look.code = false;
             }
             Event::Html(text) | Event::InlineHtml(text) => {
-                self.notes.html += 1;
                 let tag = text.trim().to_ascii_lowercase();
                 let is_break = matches!(tag.as_str(), "<br>" | "<br/>" | "<br />");
+                self.notes.html += usize::from(!is_break);
                 self.push(if is_break { "\n" } else { &text });
             }
-            Event::InlineMath(text) | Event::DisplayMath(text) | Event::FootnoteReference(text) => {
-                self.push(&text)
-            }
+            Event::InlineMath(text) | Event::DisplayMath(text) => self.push(&text),
+            Event::FootnoteReference(label) => self.push(&format!("[{label}]")),
             Event::SoftBreak => self.push(" "),
             Event::HardBreak => self.push("\n"),
             Event::Rule => {
@@ -136,13 +163,27 @@ impl<'n> Reader<'n> {
         match tag {
             Tag::Strong => self.strong += 1,
             Tag::Emphasis => self.emphasis += 1,
-            Tag::Strikethrough => self.strike += 1,
-            Tag::Link { dest_url, .. } => {
-                let target = safe_link(&dest_url);
-                self.notes.links_dropped += usize::from(target.is_none());
-                self.links.push(target);
+            Tag::Strikethrough => {
+                self.strike += 1;
+                self.notes.struck += 1;
             }
-            Tag::Image { .. } => self.picture_text = Some(self.written()),
+            Tag::Link {
+                link_type,
+                dest_url,
+                title,
+                ..
+            } => self.link(link_type, &dest_url, &title),
+            Tag::Image { .. } => {
+                self.notes.pictures += 1;
+                self.picture_text = Some(self.written());
+            }
+            Tag::FootnoteDefinition(label) => {
+                self.flush();
+                self.notes.footnotes += 1;
+                self.push(&format!("[{label}] "));
+                self.is_label = true;
+            }
+            Tag::Paragraph if self.is_label => {}
             Tag::List(start) => self.nest(Kind::List(start, Vec::new())),
             Tag::Item => self.nest(Kind::Item),
             Tag::BlockQuote(_) => self.nest(Kind::Quote),
@@ -178,6 +219,18 @@ impl<'n> Reader<'n> {
         }
         self.style();
         Ok(())
+    }
+
+    fn link(&mut self, kind: LinkType, target: &str, title: &str) {
+        let scheme = if kind == LinkType::Email {
+            "mailto:"
+        } else {
+            ""
+        };
+        let target = safe_link(&format!("{scheme}{target}"));
+        self.notes.links_dropped += usize::from(target.is_none());
+        self.notes.link_titles += usize::from(!title.is_empty());
+        self.links.push(target);
     }
 
     fn end(&mut self, tag: TagEnd) {
@@ -262,6 +315,7 @@ impl<'n> Reader<'n> {
     }
 
     fn flush(&mut self) {
+        self.is_label = false;
         let spans = tidy(std::mem::take(&mut self.spans));
         if !spans.is_empty() {
             self.put(Block::Paragraph { spans });
@@ -288,6 +342,7 @@ impl<'n> Reader<'n> {
             Kind::Item => list_has_frame && self.open.last() == Some(&true),
             _ => self.frames.len() <= 2 * DEPTH_MAX && self.open.last() != Some(&false),
         };
+        self.notes.flattened += usize::from(!has_frame && self.open.last() != Some(&false));
         self.open.push(has_frame);
         if has_frame {
             self.frames.push(Frame {

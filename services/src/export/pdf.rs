@@ -1,5 +1,5 @@
-//! The PDF writer: A4 pages with embedded fonts, links, an outline and metadata. A character that the fonts lack causes an error
-//! and is never substituted.
+//! The PDF writer: A4 pages with embedded fonts, links, an outline and metadata. A character that the fonts lack is drawn as
+//! U+FFFD, the replacement character.
 //!
 //! It uses krilla, Typst's PDF writer, which subsets and embeds fonts and keeps text extractable. The 14 standard fonts are not
 //! used because they cover only Latin-1 and their metrics would have to be copied. Glyphs are placed in sequence, without
@@ -8,10 +8,13 @@
 //! # Source
 //! ISO 32000-2 (PDF 2.0), through krilla; the fonts' tables through ttf-parser.
 
+mod columns;
 mod flow;
 mod font;
 mod measure;
 mod page;
+
+use std::collections::BTreeSet;
 
 use krilla::Document as Pdf;
 use krilla::SerializeSettings;
@@ -31,7 +34,6 @@ pub const PAGES_MAX: usize = 2000;
 /// Writes a PDF.
 pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
     let fonts = Fonts::load()?;
-    fonts.check(document)?;
     let mut flow = Flow::new(document, &fonts);
     flow.document();
     let (pages, headings) = flow.finish();
@@ -54,6 +56,11 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
         format: "pdf",
         reason: format!("{error:?}"),
     })
+}
+
+/// The characters of a document that the fonts lack. Fonts that do not load are reported by [`write()`].
+pub(crate) fn missing_characters(document: &Document) -> BTreeSet<char> {
+    Fonts::load().map_or_else(|_| BTreeSet::new(), |fonts| fonts.missing(document))
 }
 
 fn metadata(document: &Document) -> Metadata {

@@ -1,5 +1,6 @@
 //! Tests of all formats: escaped text stays text in other parsers, nothing is lost, output is deterministic, and limits hold.
 
+mod losses;
 mod parsers;
 mod properties;
 
@@ -224,7 +225,7 @@ fn equal_documents_give_equal_bytes() {
 }
 
 #[test]
-fn pdfs_break_lines_and_pages_and_refuse_what_they_cannot_show() {
+fn pdfs_break_lines_and_pages_and_show_european_scripts() {
     let paragraph =
         "Una frase larga que se repite hasta llenar varias páginas del documento. ".repeat(300);
     let long = render(
@@ -233,10 +234,6 @@ fn pdfs_break_lines_and_pages_and_refuse_what_they_cannot_show() {
     )
     .expect("it can be written");
     assert!(long.bytes.starts_with(b"%PDF-"));
-    let refused = render(&document("日本", &[("", "emoji 🚀 y عربي")]), Format::Pdf)
-        .expect_err("the fonts lack these");
-    assert_eq!(refused.code(), "pdf_characters_missing");
-    assert!(refused.to_string().contains("U+1F680"), "{refused}");
     for written in [
         "ñ á ü ¿¡ € « » — “” … •",
         "αβγ Ω",
@@ -245,10 +242,9 @@ fn pdfs_break_lines_and_pages_and_refuse_what_they_cannot_show() {
         "→ ≤ ≥ ■ ─",
         "x\u{a0}y\u{202f}z",
     ] {
-        assert!(
-            render(&document("T", &[("H", written)]), Format::Pdf).is_ok(),
-            "{written}"
-        );
+        let document = document("T", &[("H", written)]);
+        assert!(render(&document, Format::Pdf).is_ok(), "{written}");
+        assert_eq!(warnings(&document, Format::Pdf, Tongue::English), [""; 0]);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use unicode_segmentation::UnicodeSegmentation;
 
-use super::block::{Align, Block, Span, Table, plain};
+use super::block::{Align, Block, Span, Table};
 use super::document::Document;
 
 /// Writes plain text: UTF-8, lines end with `\n`, paragraphs are one line each.
@@ -98,7 +98,7 @@ fn columns(table: &Table, indent: &str, out: &mut String) {
         .chain(&table.rows)
         .map(|row| {
             row.iter()
-                .map(|cell| plain(cell).replace('\n', " "))
+                .map(|cell| spoken(cell).replace('\n', " "))
                 .collect()
         })
         .collect();

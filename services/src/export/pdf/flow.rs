@@ -1,9 +1,10 @@
 //! PDF layout: positions content on pages and breaks pages.
 
+use super::columns::{self, PADDING};
 use super::font::{Fonts, Style};
 use super::measure::{Line, lines};
 use super::page::{HEIGHT, Item, MARGIN, Page, WIDTH};
-use crate::export::block::{Align, Block, Span, Table, plain};
+use crate::export::block::{Align, Block, Span, Table};
 use crate::export::document::{Colour, Document};
 
 const TEXT_SIZE: f32 = 10.5;
@@ -31,8 +32,6 @@ const SHADE: Colour = Colour {
     green: 0xee,
     blue: 0xee,
 };
-/// Blank between a cell's edge and its text.
-const CELL: f32 = 4.0;
 
 /// Where a section's heading went.
 pub(super) struct Heading {
@@ -281,64 +280,50 @@ impl<'a> Flow<'a> {
             &[span],
             self.fonts,
             look.size,
-            width - 2.0 * CELL,
+            width - 2.0 * PADDING,
             look.face,
         ) {
             let height = look.size * LEADING;
             self.keep(height);
             self.area(MARGIN + indent, width, height, SHADE);
-            self.put(line, MARGIN + indent + CELL, look);
+            self.put(line, MARGIN + indent + PADDING, look);
             self.top += height;
         }
         self.top += look.after;
     }
 
     fn table(&mut self, table: &Table, indent: f32) {
-        let widths = self.widths(table, WIDTH - 2.0 * MARGIN - indent);
-        self.row(table, &table.head, &widths, indent, true);
-        for row in &table.rows {
-            self.row(table, row, &widths, indent, false);
+        let layout = columns::layout(table, self.fonts, WIDTH - 2.0 * MARGIN - indent);
+        let look = |face| Type {
+            size: layout.size,
+            face,
+            ..BODY
+        };
+        for part in &layout.parts {
+            self.row(table, &table.head, part, indent, look(Style::Bold));
+            for row in &table.rows {
+                self.row(table, row, part, indent, look(Style::Regular));
+            }
+            self.top += BODY.after;
         }
-        self.top += BODY.after;
     }
 
-    /// Room by how much each column says, none below a share that keeps single words whole in most tables.
-    fn widths(&self, table: &Table, width: f32) -> Vec<f32> {
-        let rows = || std::iter::once(&table.head).chain(&table.rows);
-        let needs: Vec<f32> = (0..table.columns.len())
-            .map(|column| {
-                let cells = rows()
-                    .filter_map(|row| row.get(column))
-                    .map(|cell| plain(cell).chars().count());
-                f32::from(u16::try_from(cells.max().unwrap_or(0).clamp(4, 60)).unwrap_or(60))
-            })
-            .collect();
-        let sum: f32 = needs.iter().sum();
-        needs
-            .iter()
-            .map(|need| width * need / sum.max(1.0))
-            .collect()
-    }
-
+    /// Sets the cells of the columns in `part`. The bold row is the head.
     fn row(
         &mut self,
         table: &Table,
         cells: &[Vec<Span>],
-        widths: &[f32],
+        part: &[(usize, f32)],
         indent: f32,
-        is_head: bool,
+        look: Type,
     ) {
-        let face = if is_head { Style::Bold } else { Style::Regular };
-        let look = Type {
-            size: 9.5,
-            face,
-            ..BODY
-        };
+        let total = part.iter().map(|(_, width)| width).sum();
         let leading = look.size * LEADING;
-        let mut columns: Vec<std::vec::IntoIter<Line>> = Vec::with_capacity(widths.len());
-        for (cell, width) in cells.iter().zip(widths) {
-            let room = (width - 2.0 * CELL).max(look.size);
-            columns.push(lines(cell, self.fonts, look.size, room, face).into_iter());
+        let mut columns: Vec<std::vec::IntoIter<Line>> = Vec::with_capacity(part.len());
+        for (index, width) in part {
+            let cell = cells.get(*index).map_or(&[][..], Vec::as_slice);
+            let room = (width - 2.0 * PADDING).max(look.size);
+            columns.push(lines(cell, self.fonts, look.size, room, look.face).into_iter());
         }
         // Line by line over all cells, so that a row may be longer than a page.
         let mut first = true;
@@ -349,21 +334,21 @@ impl<'a> Flow<'a> {
             }
             self.keep(leading);
             let mut left = MARGIN + indent;
-            if is_head {
-                self.area(left, widths.iter().sum(), leading, SHADE);
+            if look.face == Style::Bold {
+                self.area(left, total, leading, SHADE);
             }
             if first {
-                self.area(left, widths.iter().sum(), 0.5, RULE);
+                self.area(left, total, 0.5, RULE);
             }
-            for ((text, width), align) in texts.into_iter().zip(widths).zip(&table.columns) {
+            for (text, (index, width)) in texts.into_iter().zip(part) {
                 if let Some(text) = text {
-                    let free = (width - 2.0 * CELL - text.width).max(0.0);
-                    let shift = match align {
-                        Align::Start => 0.0,
-                        Align::Center => free / 2.0,
-                        Align::End => free,
+                    let free = (width - 2.0 * PADDING - text.width).max(0.0);
+                    let shift = match table.columns.get(*index) {
+                        Some(Align::Start) | None => 0.0,
+                        Some(Align::Center) => free / 2.0,
+                        Some(Align::End) => free,
                     };
-                    self.put(text, left + CELL + shift, look);
+                    self.put(text, left + PADDING + shift, look);
                 }
                 left += width;
             }

@@ -14,9 +14,6 @@ const BOLD: &[u8] = include_bytes!("../../../fonts/NotoSans-Bold.ttf");
 const ITALIC: &[u8] = include_bytes!("../../../fonts/NotoSans-Italic.ttf");
 const MONO: &[u8] = include_bytes!("../../../fonts/NotoSansMono-Regular.ttf");
 
-/// Most missing characters told.
-const TOLD_MAX: usize = 8;
-
 /// One face.
 pub(super) struct Typeface {
     face: Face<'static>,
@@ -106,7 +103,7 @@ impl Fonts {
     }
 
     /// The glyph of a character in a face, or in the one of fixed width, which has arrows, figures and lines besides.
-    pub(super) fn glyph(&self, style: Style, letter: char) -> Option<Glyph> {
+    fn glyph(&self, style: Style, letter: char) -> Option<Glyph> {
         let letter = plain(letter);
         [style, Style::Mono, Style::Regular]
             .into_iter()
@@ -120,13 +117,22 @@ impl Fonts {
             })
     }
 
-    /// Whether every character of a document has a glyph.
-    pub(super) fn check(&self, document: &Document) -> Result<(), ExportError> {
+    /// What is drawn for a character: itself, the replacement character if no face has it, or nothing if it is invisible.
+    pub(super) fn drawn(&self, style: Style, letter: char) -> Option<(char, Glyph)> {
+        if is_invisible(letter) {
+            return None;
+        }
+        let mut candidates = [letter, char::REPLACEMENT_CHARACTER].into_iter();
+        candidates.find_map(|letter| Some((letter, self.glyph(style, letter)?)))
+    }
+
+    /// The visible characters of a document that have no glyph.
+    pub(super) fn missing(&self, document: &Document) -> BTreeSet<char> {
         let mut missing = BTreeSet::new();
         let mut see = |text: &str| {
             let lacking = text
                 .chars()
-                .filter(|letter| *letter != '\n' && *letter != '\t');
+                .filter(|letter| *letter != '\n' && !is_invisible(*letter));
             missing.extend(lacking.filter(|letter| self.glyph(Style::Regular, *letter).is_none()));
         };
         let lines = [&document.title, &document.company, &document.footer];
@@ -152,19 +158,13 @@ impl Fonts {
                 }
             });
         }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let told = missing
-            .iter()
-            .take(TOLD_MAX)
-            .map(|letter| format!("{letter} (U+{:04X})", u32::from(*letter)));
-        let mut characters = told.collect::<Vec<_>>().join(", ");
-        if missing.len() > TOLD_MAX {
-            characters.push_str(&format!(" and {} more", missing.len() - TOLD_MAX));
-        }
-        Err(ExportError::Unwritable { characters })
+        missing
     }
+}
+
+/// Soft hyphens, joiners, direction marks and variation selectors, which have no shape of their own.
+const fn is_invisible(letter: char) -> bool {
+    matches!(letter, '\u{ad}' | '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}')
 }
 
 /// Blanks and hyphens that differ only in breaking are drawn as their plain sort; marks of no width are drawn as the narrowest blank's

@@ -67,8 +67,7 @@ struct Breaker<'a> {
 
 impl Breaker<'_> {
     fn letter(&mut self, letter: char, style: Style, span: &Span) {
-        // The document was checked: every character has a glyph.
-        let Some(glyph) = self.fonts.glyph(style, letter) else {
+        let Some((letter, glyph)) = self.fonts.drawn(style, letter) else {
             return;
         };
         let advance = glyph.advance * self.size;

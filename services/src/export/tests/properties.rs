@@ -87,10 +87,7 @@ proptest! {
         for (_, part) in parts(&render(&document, Format::Docx).expect("it can be written").bytes) {
             prop_assert!(roxmltree::Document::parse(&part).is_ok());
         }
-        match render(&document, Format::Pdf) {
-            Ok(file) => prop_assert!(file.bytes.starts_with(b"%PDF-")),
-            Err(error) => prop_assert_eq!(error.code(), "pdf_characters_missing"),
-        }
+        prop_assert!(render(&document, Format::Pdf).expect("it can be written").bytes.starts_with(b"%PDF-"));
         let scores = validate(&document, Tongue::English);
         prop_assert!((0.0..=1.0).contains(&scores.overall));
     }

@@ -1,0 +1,106 @@
+//! Tests that each loss has its warning, and that files carry the document's language and a plain name.
+
+use super::{document, sample, written};
+use crate::analysis::Tongue;
+use crate::export::{Format, Source, ascii_file_name, warnings};
+
+fn warned(content: &str, format: Format) -> Vec<String> {
+    warnings(&document("T", &[("H", content)]), format, Tongue::English)
+}
+
+#[test]
+fn each_loss_has_one_warning() {
+    let deep = format!("{}word", "> ".repeat(40));
+    for (content, format, expected) in [
+        ("Done ✓ ❤\u{fe0f}", Format::Pdf, "(✓ U+2713, ❤ U+2764)."),
+        ("一二三四五六七八九十", Format::Pdf, ", …)."),
+        (
+            "![A map](a.png) ![](b.png)",
+            Format::Docx,
+            "descriptions remain (2).",
+        ),
+        (
+            "Sales[^a].\n\n[^a]: Estimated.",
+            Format::Html,
+            "Footnotes become",
+        ),
+        ("One <hr> two", Format::Rtf, "Raw HTML"),
+        ("[annex](annex.md)", Format::Html, "lose their target (1)."),
+        (
+            "[a](https://example.com \"tip\")",
+            Format::Html,
+            "Link titles",
+        ),
+        (
+            "| a | b |\n|---|---|\n| 1 | 2 | 3 |\n| 4 |",
+            Format::Pdf,
+            "extra cells (1).",
+        ),
+        (&deep, Format::Json, "flattened (1)."),
+        ("~~10~~ 8", Format::Txt, "Struck-through"),
+    ] {
+        let found = warned(content, format);
+        assert!(
+            found.len() == 1 && found[0].contains(expected),
+            "{content}: {found:?}"
+        );
+    }
+    let found = warnings(&sample(), Format::Markdown, Tongue::Spanish);
+    let expected = "Los metadatos que el formato no admite se omiten (keywords, subject, versión).";
+    assert_eq!(found, [expected]);
+}
+
+#[test]
+fn what_is_kept_has_no_warning() {
+    let content = "Write to <eva@example.com>,<br>soon. Match [^a-z].\tTe\u{ad}xt\n\n\
+                   | a | b |\n|---|---|\n| 1 | [2](https://example.com/2) |\n| 3 |\n4 | 5\n| 6 | 7 | |\n\n\
+                   > | a |\n> |---|\n> | 1 |\n> | 2 |";
+    for format in Format::ALL {
+        assert_eq!(warned(content, format), [""; 0], "{format:?}");
+    }
+    assert_eq!(warned("✓ 日本 ~~10~~", Format::Html), [""; 0]);
+    let text = written(&document("T", &[("H", content)]), Format::Txt);
+    for kept in ["mailto:eva@example.com", "[^a-z]", "https://example.com/2"] {
+        assert!(text.contains(kept), "{text}");
+    }
+}
+
+#[test]
+fn a_footnote_keeps_its_label_and_text() {
+    let noted = document("T", &[("H", "Sales[^1] grew.\n\n[^1]: Estimated.\n\nEnd.")]);
+    let text = written(&noted, Format::Txt);
+    assert!(
+        text.contains("Sales[1] grew.\n\n[1] Estimated.\n\nEnd."),
+        "{text}"
+    );
+}
+
+#[test]
+fn the_language_is_the_given_one_or_that_of_the_text() {
+    let french = "Le port a reçu trois navires dans la nuit, et les camions sont sur le quai.";
+    for (content, expected) in [
+        ("Las ventas del año crecieron en todas las tiendas.", "es"),
+        ("Reunión de dirección", "es"),
+        ("Sales grew in all of the shops in España.", "en"),
+        (french, "fr"),
+    ] {
+        let page = written(&document("T", &[("", content)]), Format::Html);
+        assert!(
+            page.contains(&format!("<html lang=\"{expected}\">")),
+            "{content}"
+        );
+    }
+    let mut source = Source {
+        title: "Budget 2027".to_owned(),
+        ..Source::default()
+    };
+    assert_eq!(source.language_or("en"), "en");
+    (source.title, source.language) = (french.to_owned(), Some("fr-CA".to_owned()));
+    assert_eq!(source.language_or("en"), "fr-CA");
+}
+
+#[test]
+fn plain_file_names_are_ascii() {
+    assert_eq!(ascii_file_name("Año-próximo.pdf"), "Ano-proximo.pdf");
+    assert_eq!(ascii_file_name("日本\"/1.txt"), "____1.txt");
+}
