@@ -120,6 +120,7 @@ routes:
       progress: "{{ result.progress }}"
       documents: "{{ result.documents }}"
       error: "{{ result.error }}"
+      warnings: "{{ result.warnings }}"
 
   - route: GET /task/{task_id}/documents
     summary: {en: The documents that a task produced., es: Lo que ha escrito una tarea.}
@@ -130,6 +131,7 @@ routes:
       status: "{{ result.status }}"
       documents: "{{ result.documents }}"
       content: "{{ result.content }}"
+      warnings: "{{ result.warnings }}"
 
   - route: GET /task/{task_id}/download
     also: ["/documents/{task_id}/download"]
@@ -157,6 +159,7 @@ routes:
           'file_name': result.file_name, 'metadata': result.about.metadata
         } if result.status == 'completed' else none }}
       error: "{{ result.error }}"
+      warnings: "{{ result.warnings }}"
       created_at: "{{ result.created_at }}"
 
   - route: GET /tasks

@@ -56,7 +56,7 @@ routes:
 
   - route: POST /similarity
     also: [/ai/semantic-similarity]
-    summary: {en: Measures the similarity of two texts., es: Dice cuánto se parecen dos textos.}
+    summary: {en: "Measures how much wording two texts share; it does not compare meanings.", es: "Mide cuánta redacción comparten dos textos; no compara significados."}
     body:
       text1: {required: true, minLength: 1, maxLength: 50000}
       text2: {required: true, minLength: 1, maxLength: 50000}
@@ -114,7 +114,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/plagiarism
-    summary: {en: Compares a text with its possible sources., es: Compara un texto con otros de los que puede proceder.}
+    summary: {en: Measures the share of a text that is found in its possible sources., es: Mide qué parte de un texto aparece en sus posibles fuentes.}
     body:
       content: {required: true, minLength: 1, maxLength: 50000}
       reference_texts: {type: array, required: true, minItems: 1, maxItems: 20, items: {minLength: 1, maxLength: 50000}}
@@ -131,20 +131,22 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /ai/sentiment
-    summary: {en: Classifies a text as positive or negative., es: Dice si un texto es positivo o negativo.}
+    summary: {en: "Classifies a text as positive, negative or neutral.", es: "Dice si un texto es positivo, negativo o neutro."}
     body: {content: {required: true, minLength: 1, maxLength: 10000}}
     action: generate
     with:
       prompt: "Is this text positive, negative or neutral? Answer with one of these three words.\n---\n{{ request.content }}"
-      max_length: 8
+      max_length: 16
       temperature: 0
+      labels: {positive: [positivo, positiva], negative: [negativo, negativa], neutral: [neutro, neutra]}
     answer:
       success: true
       data:
-        sentiment: "{{ result.text | trim | lower }}"
+        sentiment: "{{ result.label }}"
         model: "{{ result.model }}"
         cache_hit: "{{ result.cache_hit }}"
         reused_tokens: "{{ result.reused_tokens }}"
+      warnings: "{{ result.warnings }}"
       error: null
       timestamp: "{{ now }}"
 
@@ -165,6 +167,7 @@ routes:
         model: "{{ result.model }}"
         cache_hit: "{{ result.cache_hit }}"
         reused_tokens: "{{ result.reused_tokens }}"
+      warnings: "{{ result.warnings }}"
       error: null
       timestamp: "{{ now }}"
 
@@ -183,6 +186,7 @@ routes:
         model: "{{ result.model }}"
         cache_hit: "{{ result.cache_hit }}"
         reused_tokens: "{{ result.reused_tokens }}"
+      warnings: "{{ result.warnings }}"
       error: null
       timestamp: "{{ now }}"
 
@@ -203,6 +207,7 @@ routes:
         model: "{{ result.model }}"
         cache_hit: "{{ result.cache_hit }}"
         reused_tokens: "{{ result.reused_tokens }}"
+      warnings: "{{ result.warnings }}"
       error: null
       timestamp: "{{ now }}"
 

@@ -139,7 +139,7 @@ routes:
       quality_score: "{{ result.result.quality_score if result.result else none }}"
       processing_time: "{{ result.processing_time }}"
       error: "{{ result.error }}"
-      warnings: "{{ result.result.warnings if result.result else [] }}"
+      warnings: "{{ result.warnings }}"
 
   - route: GET /export/{task_id}/download
     summary: {en: The exported file., es: El archivo.}
@@ -156,10 +156,10 @@ routes:
       message: "{{ {'es': 'Exportación cancelada' if result.was_open else 'Exportación borrada', 'en': 'Export cancelled' if result.was_open else 'Export deleted'}[language] }}"
 
   - route: POST /validate
-    summary: {en: "Rates a document's quality and suggests improvements.", es: "Dice qué tal está un documento, y qué lo mejoraría."}
+    summary: {en: "Rates a document, suggests improvements and lists what its export would lose.", es: "Dice qué tal está un documento, qué lo mejoraría y qué perdería al exportarse."}
     body: *order
     action: validate
-    with: {document: *document}
+    with: {document: *document, format: "{{ request.format }}"}
 
   - route: GET /formats
     summary: {en: The supported formats., es: Los formatos que hay.}

@@ -111,8 +111,9 @@ routes:
       generated_at: "{{ now }}"
       timestamp: "{{ now }}"
       processing_time: "{{ result.processing_time }}"
-      quality_score: "{{ (quality(result.text, language) or {'quality_score': 0}).quality_score }}"
-      suggestions: "{{ (quality(result.text, language) or {'suggestions': []}).suggestions }}"
+      quality_score: "{{ none if result.warnings else (quality(result.text, language) or {'quality_score': 0}).quality_score }}"
+      suggestions: "{{ [] if result.warnings else (quality(result.text, language) or {'suggestions': []}).suggestions }}"
+      warnings: "{{ result.warnings }}"
       export_urls:
         pdf: "/api/v1/content/file/{{ id }}/pdf"
         html: "/api/v1/content/file/{{ id }}/html"
@@ -151,14 +152,17 @@ routes:
       generated_at: "{{ now }}"
       timestamp: "{{ now }}"
       processing_time: "{{ result.processing_time }}"
-      quality_score: "{{ (quality(result.text, language) or {'quality_score': 0}).quality_score }}"
-      suggestions: "{{ (quality(result.text, language) or {'suggestions': []}).suggestions }}"
+      quality_score: "{{ none if result.warnings else (quality(result.text, language) or {'quality_score': 0}).quality_score }}"
+      suggestions: "{{ [] if result.warnings else (quality(result.text, language) or {'suggestions': []}).suggestions }}"
+      warnings: "{{ result.warnings }}"
 
   - route: GET /content/suggestions/{content_id}
     summary: {en: Suggested improvements for generated content., es: Lo que mejoraría un contenido.}
     find: "content/{{ request.content_id }}"
     action: reply
-    answer: {suggestions: "{{ (quality(found.content.text, language) or {'suggestions': []}).suggestions }}"}
+    answer:
+      suggestions: "{{ [] if found.warnings | default([]) else (quality(found.content.text, language) or {'suggestions': []}).suggestions }}"
+      warnings: "{{ found.warnings | default([]) }}"
 
   - route: GET /content/file/{content_id}/{format}
     summary: {en: Generated content as a file., es: Un contenido como archivo.}
@@ -174,6 +178,7 @@ routes:
       title: "{{ found.title }}"
       sections: [{heading: "", content: "{{ found.content.text }}"}]
       format: "{{ request.format }}"
+      warnings: "{{ found.warnings | default([]) }}"
 
   - route: GET /content/types
     summary: {en: The content types., es: Los tipos de contenido.}

@@ -1,6 +1,7 @@
 //! The business services: routes built from profiles, and the tasks, workflows, webhooks and HTTP cache behind them.
 
 pub mod forward;
+mod placeholder;
 pub mod service;
 pub mod task;
 pub mod webhook;
@@ -56,7 +57,9 @@ pub struct BusinessState {
 impl BusinessState {
     /// A document writer for requests that wait for their result.
     fn writer(&self) -> Writer {
-        Writer::new(self.processor.clone(), self.clock.clone()).awaited()
+        Writer::new(self.processor.clone(), self.clock.clone())
+            .with_settings(&self.settings)
+            .awaited()
     }
 
     /// The stored workflow definitions.

@@ -306,3 +306,75 @@ async fn a_service_whose_actor_dies_takes_nobody_with_it() {
     let within = tokio::time::timeout(Duration::from_secs(120), well).await;
     assert!(within.is_ok(), "its supervisor starts it again");
 }
+
+#[tokio::test]
+async fn the_detector_finds_a_copied_passage_and_reports_no_false_label() {
+    let fixture = fixture().await;
+    let service = "content_redundancy";
+    let source = "Llovió toda la semana en el valle. El camión llegó el miércoles por la mañana. Nadie lo esperaba ya.";
+    let copy = json!({"content": "EL CAMION LLEGO EL MIERCOLES", "reference_texts": ["Otro texto distinto", source]});
+    let (_, found) = post(&fixture, service, "/ai/plagiarism", copy).await;
+    assert_eq!(found["data"]["is_plagiarized"], true, "{found}");
+    assert_eq!(found["data"]["matches"][0]["similarity_score"], 0.0);
+    assert_eq!(found["data"]["matches"][1]["similarity_score"], 1.0);
+
+    let (status, refused) = post(
+        &fixture,
+        service,
+        "/ai/sentiment",
+        json!({"content": source}),
+    )
+    .await;
+    assert_eq!(
+        (status, &refused["code"]),
+        (501, &json!("label_not_recognized"))
+    );
+    assert!(
+        refused["hint"]
+            .as_str()
+            .is_some_and(|hint| hint.contains("--model"))
+    );
+}
+
+#[tokio::test]
+async fn only_a_real_model_gets_a_quality_score_and_no_warning() {
+    for is_real in [false, true] {
+        let mut settings = settings_with_services(None);
+        settings.process.max_length_max = 8;
+        if is_real {
+            // The fixture loads its own model, whatever the settings name.
+            settings.model.source = ultrakv_config::ModelSource::Folder("org/name".into());
+        }
+        let fixture = Fixture::open(settings).await;
+        let wanted = json!({"content_type": "email", "topic": "Holidays"});
+        let (_, content) = post(&fixture, "gamma_app", "/content/generate", wanted).await;
+        assert_eq!(content["quality_score"].is_number(), is_real, "{content}");
+        let id = content["content_id"].as_str().expect("an id");
+        let suggestions = get(&fixture, "gamma_app", &format!("/content/suggestions/{id}")).await;
+        let mut answers = vec![content, suggestions.1];
+        let text = json!({"content": "A text to work on."});
+        let errand = json!({"capability_name": "campaign_planning", "inputs": {"product": "Tea", "target_audience": "shops"}});
+        for (service, path, body) in [
+            ("content_redundancy", "/ai/summary", text.clone()),
+            ("content_redundancy", "/ai/entities", text.clone()),
+            (
+                "content_redundancy",
+                "/ai/topics",
+                json!({"texts": ["Tea"]}),
+            ),
+            ("business_agents", "/optimize-content", text),
+            ("business_agents", "/agents/marketing_001/execute", errand),
+            (
+                "business_agents",
+                "/documents/generate",
+                json!({"title": "Tea"}),
+            ),
+        ] {
+            answers.push(post(&fixture, service, path, body).await.1);
+        }
+        for answer in answers {
+            let warnings = answer["warnings"].as_array().expect("a list");
+            assert_eq!(warnings.is_empty(), is_real, "{answer}");
+        }
+    }
+}

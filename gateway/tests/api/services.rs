@@ -62,6 +62,10 @@ async fn a_seventh_service_is_a_seventh_file() {
 
     let again = remembered(|| ask("winter", "a crow")).await;
     assert_eq!(again["haiku"], first["haiku"]);
+    assert!(
+        again["warnings"][0].is_string(),
+        "its profile omits them: {again}"
+    );
 
     // Another request reuses what the service's prompts begin with.
     let other = |turn: usize| ask("summer", &format!("a pond {turn}"));

@@ -211,7 +211,7 @@ async fn export_ia_makes_every_format_and_says_what_it_does_not() {
         ("pdf", b"%PDF".as_slice()),
         ("docx", b"PK"),
         ("html", b"<!"),
-        ("markdown", b"Report"),
+        ("markdown", b"Informe"),
         ("rtf", b"{\\rtf"),
         ("txt", b""),
         ("json", b"{"),
@@ -429,4 +429,68 @@ async fn a_workflow_that_cannot_run_is_refused_when_it_is_made() {
         let (status, refused) = post(&fixture, "business_agents", "/workflows", &of(steps)).await;
         assert_eq!((status, text(&refused, "code")), (400, code), "{refused}");
     }
+}
+
+#[tokio::test]
+async fn tasks_and_workflows_of_the_built_in_model_are_marked_as_placeholders() {
+    let fixture = fixture().await;
+    let order = json!({"query": "Plan a fair", "max_length": 8});
+    let (_, queued) = post(&fixture, "bul", "/query", &order).await;
+    let path = format!("/tasks/{}/status", text(&queued, "task_id"));
+    let done = until(&fixture, "bul", &path, has_ended).await;
+    assert!(done["warnings"].to_string().contains("--model"), "{done}");
+    let in_spanish = || {
+        fixture
+            .service("bul", Method::GET, &path)
+            .header("accept-language", "es")
+    };
+    let (_, done) = read(in_spanish).await;
+    assert!(
+        done["warnings"].to_string().contains("de relleno"),
+        "{done}"
+    );
+
+    let service = "business_agents";
+    let step = json!({"name": "write", "step_type": "document_generation", "parameters": {"title": "Fair", "max_length": 8}});
+    let (_, made) = post(
+        &fixture,
+        service,
+        "/workflows",
+        &json!({"name": "Fair", "steps": [step]}),
+    )
+    .await;
+    let path = format!("/workflows/{}", text(&made, "workflow_id"));
+    post(&fixture, service, &format!("{path}/execute"), &json!({})).await;
+    let done = until(&fixture, service, &format!("{path}/status"), has_ended).await;
+    assert!(done["warnings"].to_string().contains("--model"), "{done}");
+}
+
+#[tokio::test]
+async fn an_export_warns_of_its_losses_before_and_after() {
+    let fixture = fixture().await;
+    let section =
+        json!({"heading": "Estado", "content": "El pedido ya está en camino ★ ![mapa](mapa.png)"});
+    let content = json!({"title": "Envío", "sections": [section]});
+    let order = json!({"content": content, "format": "pdf", "quality_level": "basic"});
+    let (_, scores) = post(&fixture, "export_ia", "/validate", &order).await;
+    assert!(
+        scores["warnings"].to_string().contains("U+2605"),
+        "{scores}"
+    );
+    let (_, queued) = post(&fixture, "export_ia", "/export", &order).await;
+    let path = format!("/export/{}/status", text(&queued, "task_id"));
+    let done = until(&fixture, "export_ia", &path, has_ended).await;
+    assert_eq!(done["warnings"], scores["warnings"], "{done}");
+
+    let order = json!({"content": content, "output_format": "html"});
+    let page = send(|| {
+        fixture
+            .service("gamma_app", Method::POST, "/export/document")
+            .json(&order)
+    })
+    .await;
+    let header = |name: &str| page.headers()[name].to_str().expect("ASCII");
+    assert!(header("x-warning").starts_with("Pictures"));
+    assert!(header("content-disposition").contains("filename=\"Envio.html\""));
+    assert!(page.text().await.expect("a page").contains("lang=\"es\""));
 }

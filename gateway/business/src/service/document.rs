@@ -94,6 +94,12 @@ const UNBUILT: (&str, &str) = (
     "Lo que se pide todavía no existe; `hint` dice qué hay.",
 );
 
+/// Why a route with labels fails, in English and Spanish.
+const UNLABELLED: (&str, &str) = (
+    "The model did not answer with one of the labels (`label_not_recognized`); the route needs a model that follows instructions.",
+    "El modelo no respondió con una de las etiquetas (`label_not_recognized`); la ruta necesita un modelo que siga instrucciones.",
+);
+
 /// What tells whether the service can work, in English and Spanish.
 const HEALTHY: (&str, &str) = (
     "Reports the service's health.",
@@ -211,6 +217,10 @@ fn responses(served: &Endpoint, tongue: Tongue) -> Map<String, Value> {
     if form == ReplyKind::Unbuilt || route.query.values().chain(body).any(is_unbuilt) {
         let told = pick(tongue, UNBUILT.0, UNBUILT.1);
         responses.insert("501".to_owned(), failure(told));
+    }
+    if route.with.get("labels").is_some() {
+        let reason = pick(tongue, UNLABELLED.0, UNLABELLED.1);
+        responses.insert("501".to_owned(), failure(reason));
     }
     let good = match form {
         ReplyKind::Unbuilt => return responses,

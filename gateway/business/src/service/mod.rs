@@ -36,6 +36,9 @@ pub use self::prepare::ProfileError;
 pub(crate) use self::request::nothing;
 use self::shape::Shape;
 
+/// The header that carries one warning about a file, percent-encoded.
+const WARNING: &str = "x-warning";
+
 /// The services of this node that have a profile.
 #[derive(Clone, Default)]
 pub struct Catalogue {

@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode;
 use serde_json::{Map, Value, json};
 use ultrakv_config::Method;
 use ultrakv_gateway_core::problem::Problem;
@@ -12,7 +13,7 @@ use ultrakv_gateway_core::problem::Problem;
 use super::action::{Call, Events};
 use super::check::RawRequest;
 use super::request::{ServiceRequest, ServiceResponse};
-use super::{RouteMatch, Service};
+use super::{RouteMatch, Service, WARNING};
 
 /// The largest file that is handed on inside JSON.
 const FILE_BYTES_MAX: usize = 8 << 20;
@@ -128,6 +129,10 @@ pub(super) async fn json_of(response: Response) -> Result<(StatusCode, Value), P
     let media_type = response.headers().get(axum::http::header::CONTENT_TYPE);
     let media_type = media_type.and_then(|value| value.to_str().ok());
     let media_type = media_type.unwrap_or("application/octet-stream").to_owned();
+    let warnings = response.headers().get_all(WARNING).iter();
+    let warnings: Value = warnings
+        .map(|warning| percent_decode(warning.as_bytes()).decode_utf8_lossy())
+        .collect();
     let bytes = axum::body::to_bytes(response.into_body(), FILE_BYTES_MAX).await;
     let bytes = bytes.map_err(|_| {
         let detail = format!("the file has more than {FILE_BYTES_MAX} bytes");
@@ -139,6 +144,7 @@ pub(super) async fn json_of(response: Response) -> Result<(StatusCode, Value), P
     {
         return Ok((status, value));
     }
-    let value = json!({"media_type": media_type, "base64": STANDARD.encode(&bytes)});
+    let value =
+        json!({"media_type": media_type, "base64": STANDARD.encode(&bytes), "warnings": warnings});
     Ok((status, value))
 }

@@ -61,7 +61,7 @@ impl Finisher {
         let route = &self.served.route;
         put(&mut self.values, "result", result.clone());
         let answer = match &route.answer {
-            Some(shape) => self.served.fill("answer", shape, &self.values)?,
+            Some(shape) => with_warnings(self.served.fill("answer", shape, &self.values)?, &result),
             None => result,
         };
         if let (Some(KeepRule { name, value }), Some(keep)) = (&route.keep, &route.route.keep) {
@@ -153,6 +153,17 @@ impl StreamingResponse {
             None => None,
         }
     }
+}
+
+/// Adds the result's warnings to a response whose profile does not mention them, so that no service hides any.
+fn with_warnings(mut answer: Value, result: &Value) -> Value {
+    let warnings = result.get("warnings").and_then(Value::as_array);
+    if let (Some(fields), Some(warnings)) = (answer.as_object_mut(), warnings)
+        && !warnings.is_empty()
+    {
+        fields.entry("warnings").or_insert_with(|| json!(warnings));
+    }
+    answer
 }
 
 /// Writes a name into what expressions see.

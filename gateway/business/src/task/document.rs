@@ -11,18 +11,21 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_config::Settings;
 use ultrakv_gateway_core::auth::{Caller, Payer};
 use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
 use ultrakv_gateway_inference::process::{
     CacheControl, CacheUse, Door, KeepHints, Priority, ProcessError, ProcessEvent, ProcessOutcome,
     ProcessRequest, Processor, Sampling,
 };
+use ultrakv_services::analysis::Tongue;
 use ultrakv_services::export::{
-    Document, DocumentType, ExportError, Format, SectionSource, Source, file_name, render,
+    Document, DocumentType, ExportError, Format, SectionSource, Source, file_name, render, warnings,
 };
 
 use super::card::Fault;
 use super::work::{Done, Job, Made, Stop, Work};
+use crate::placeholder;
 
 /// The kind of these tasks.
 pub const DOCUMENT: &str = "document";
@@ -94,6 +97,8 @@ pub struct Writer {
     is_awaited: bool,
     /// Whether it is for its caller to wait until a quota has something again.
     is_put_off: bool,
+    /// The warning that its model's text is a placeholder, if it is.
+    placeholder: Option<&'static str>,
 }
 
 impl Writer {
@@ -105,7 +110,15 @@ impl Writer {
             clock,
             is_awaited: false,
             is_put_off: false,
+            placeholder: None,
         }
+    }
+
+    /// Marks each document as a placeholder in its `warnings` if these settings name no real model.
+    #[must_use]
+    pub fn with_settings(mut self, settings: &Settings) -> Self {
+        self.placeholder = placeholder::warning(settings, Tongue::English);
+        self
     }
 
     /// The same for somebody who waits at a door, and is told at once when that would be for too long.
@@ -156,10 +169,16 @@ impl Writer {
         };
         let text = outcome.answer.text.clone();
         let mut facts = self.facts(order, &outcome);
-        let files = files(order, &text, self.clock.unix().seconds()).await?;
+        let (files, losses) = files(order, &text, self.clock.unix().seconds()).await?;
         if let (Some(facts), Some(file)) = (facts.as_object_mut(), files.last()) {
             facts.insert("file_name".to_owned(), json!(file.name));
             facts.insert("size_bytes".to_owned(), json!(file.bytes.len()));
+            let warnings = self
+                .placeholder
+                .map(str::to_owned)
+                .into_iter()
+                .chain(losses);
+            facts.insert("warnings".to_owned(), warnings.collect());
         }
         Ok(Written { text, facts, files })
     }
@@ -284,8 +303,13 @@ impl Work for Writer {
     }
 }
 
-/// The text as a file, and the format asked for where that is another.
-async fn files(order: &Order, text: &str, created_s: u64) -> Result<Vec<Made>, Fault> {
+/// The text as a file, and the format asked for where that is another, with the warnings of its export.
+async fn files(
+    order: &Order,
+    text: &str,
+    created_s: u64,
+) -> Result<(Vec<Made>, Vec<String>), Fault> {
+    let mut losses = Vec::new();
     let mut files = vec![Made {
         name: file_name(&order.title, Format::Markdown),
         media_type: Format::Markdown.media_type().to_owned(),
@@ -304,19 +328,22 @@ async fn files(order: &Order, text: &str, created_s: u64) -> Result<Vec<Made>, F
             ..Source::default()
         };
         let format = order.format;
-        files.push(off_thread(move || written_as(&source, format)).await?);
+        let export = move || {
+            let document = Document::read(&source)?;
+            Ok((
+                render(&document, format)?,
+                warnings(&document, format, Tongue::English),
+            ))
+        };
+        let (file, warnings) = off_thread(export).await?;
+        files.push(Made {
+            name: file.name,
+            media_type: file.media_type.to_owned(),
+            bytes: file.bytes.into(),
+        });
+        losses = warnings;
     }
-    Ok(files)
-}
-
-/// Reads a document and writes it as a format.
-pub(crate) fn written_as(source: &Source, format: Format) -> Result<Made, ExportError> {
-    let file = render(&Document::read(source)?, format)?;
-    Ok(Made {
-        name: file.name,
-        media_type: file.media_type.to_owned(),
-        bytes: file.bytes.into(),
-    })
+    Ok((files, losses))
 }
 
 /// Computes something about documents on a thread that may block.

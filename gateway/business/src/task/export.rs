@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use ultrakv_services::agents::Tongue;
-use ultrakv_services::export::{Document, Format, Scores, Source, render, validate};
+use ultrakv_services::export::{Document, Format, Scores, Source, render, validate, warnings};
 
 use super::document::off_thread;
 use super::work::{Done, Job, Made, Stop, Work};
@@ -81,14 +81,22 @@ impl Work for Exporter {
             .await?;
             job.progressed(0.3);
             let format = order.format;
-            let file = off_thread(move || render(&document, format)).await?;
+            let tongue = tongue(order.in_spanish);
+            let export = move || {
+                Ok((
+                    render(&document, format)?,
+                    warnings(&document, format, tongue),
+                ))
+            };
+            let (file, mut warnings) = off_thread(export).await?;
+            warnings.extend(shortcomings(&order, &scores));
             let result = json!({
                 "title": order.source.title,
                 "format": format,
                 "quality_score": scores.overall,
                 "file_name": file.name,
                 "file_size": file.bytes.len(),
-                "warnings": warnings(&order, &scores),
+                "warnings": warnings,
             });
             let file = Made {
                 name: file.name,
@@ -113,7 +121,7 @@ const fn tongue(in_spanish: bool) -> Tongue {
 }
 
 /// What is missing for the quality asked for; nothing where it is reached.
-fn warnings(order: &Order, scores: &Scores) -> Vec<String> {
+fn shortcomings(order: &Order, scores: &Scores) -> Vec<String> {
     let wanted = order.quality_level.score_min();
     if scores.overall >= wanted {
         return Vec::new();

@@ -123,6 +123,7 @@ impl Steps {
             "capability": capability.name,
             "text": shortened(&written.text),
             "cache_hit": written.facts.get("cache_hit"),
+            "warnings": written.facts.get("warnings"),
         }))
     }
 
@@ -174,6 +175,7 @@ impl Steps {
             "title": parameters.title,
             "format": order.format,
             "word_count": written.facts.get("word_count"),
+            "warnings": written.facts.get("warnings"),
             "text": shortened(&written.text),
         }))
     }

@@ -8,6 +8,7 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::{AGENTS, Agent, Capability, Tongue};
 
 use super::{Action, ActionSignature, Call, Reply};
+use crate::placeholder::stored_warnings;
 use crate::workflow::agent::{self, Errand};
 
 /// `agents`.
@@ -80,6 +81,7 @@ impl Action for RunAgent {
                 "reused_tokens",
                 "model",
                 "execution_time",
+                "warnings",
             ],
         }
     }
@@ -103,8 +105,10 @@ impl Action for RunAgent {
             let watch = call.state.clock.stopwatch();
             let (writer, service) = (call.state.writer(), &call.caller.service);
             let written = agent::ask(&writer, service, errand, call.deadline).await?;
+            let warnings = json!(stored_warnings(&written.facts, call.tongue));
             let mut told = written.facts;
             if let Some(told) = told.as_object_mut() {
+                told.insert("warnings".to_owned(), warnings);
                 told.insert("agent".to_owned(), json!(capability.agent));
                 told.insert("capability".to_owned(), json!(capability.name));
                 told.insert("text".to_owned(), json!(written.text));

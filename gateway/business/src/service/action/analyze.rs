@@ -22,7 +22,7 @@ use super::{Action, ActionSignature, Call, Reply};
 use crate::service::store::{PutOptions, ServiceStore};
 
 /// Changes when an analysis of the same text would say something else.
-const FORM: u32 = 1;
+const FORM: u32 = 2;
 
 /// Where words lie in tables: nobody can choose words that meet. It changes no result.
 static TABLE_SEED: LazyLock<u64> = LazyLock::new(|| Uuid::new_v4().as_u64_pair().0);
@@ -198,23 +198,17 @@ fn compute(measure: Measure, parameters: &Parameters) -> Result<Value, AnalysisE
     Ok(value.unwrap_or_default())
 }
 
-/// One text with several: the greatest resemblance, and each.
+/// The share of a text that is found in the others together, and in each.
 fn compare(text: &Text, others: &[String], options: &Options) -> Result<Value, AnalysisError> {
-    let mut greatest = 0.0_f64;
-    let mut matches = Vec::with_capacity(others.len());
-    for (index, other) in others.iter().enumerate() {
-        let found = analysis::similarity(text, &Text::new(other)?, options)?;
-        greatest = greatest.max(found.similarity_score);
-        matches.push(json!({
-            "reference": index,
-            "similarity_score": found.similarity_score,
-            "is_similar": found.is_similar,
-        }));
-    }
+    let others: Result<Vec<Text>, _> = others.iter().map(|other| Text::new(other)).collect();
+    let found = analysis::containment(text, &others?, options)?;
+    let matches = found.by_source.iter().enumerate().map(|(index, share)| {
+        json!({"reference": index, "similarity_score": share, "is_similar": *share >= options.threshold})
+    });
     Ok(json!({
-        "similarity_score": greatest,
-        "is_similar": greatest >= options.threshold,
-        "matches": matches,
+        "similarity_score": found.overall,
+        "is_similar": found.overall >= options.threshold,
+        "matches": Vec::from_iter(matches),
     }))
 }
 

@@ -8,9 +8,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::Tongue;
-use ultrakv_services::export::{Document, DocumentType, Source, validate};
+use ultrakv_services::export::{Document, DocumentType, Source, validate, warnings};
 
 use super::{Action, ActionSignature, Call, Reply, view};
+use crate::service::language::tag;
 use crate::task::NewTask;
 use crate::task::document::off_thread;
 use crate::task::export::{EXPORT, Order, Quality};
@@ -44,6 +45,8 @@ type Headings = BTreeMap<DocumentType, Vec<String>>;
 #[derive(Debug, Deserialize)]
 struct ValidateParameters {
     document: Source,
+    /// The format whose losses are listed; PDF by default.
+    format: Option<String>,
 }
 
 impl Action for Export {
@@ -69,10 +72,13 @@ impl Action for Export {
             let format = view::format(&parameters.format)?;
             // A document that cannot be is refused now, not by its task.
             let mut source = parameters.document;
-            source.language = source.language.or_else(|| Some(language(call.tongue)));
             source.created_s = Some(call.state.clock.unix().seconds());
-            let read = source.clone();
-            off_thread(move || Document::read(&read).map(drop)).await?;
+            let fallback = tag(call.tongue);
+            let source = off_thread(move || {
+                source.language = Some(source.language_or(fallback).to_owned());
+                Document::read(&source).map(|_| source)
+            })
+            .await?;
             let about = json!({
                 "title": source.title, "format": format, "document_type": source.document_type,
                 "quality_level": parameters.quality_level, "metadata": parameters.about,
@@ -129,7 +135,7 @@ impl Action for Validate {
     fn terms(&self) -> ActionSignature {
         ActionSignature {
             needs: &["document"],
-            takes: &[],
+            takes: &["format"],
             tells: &[
                 "overall",
                 "formatting",
@@ -138,29 +144,35 @@ impl Action for Validate {
                 "professional",
                 "issues",
                 "suggestions",
+                "warnings",
             ],
         }
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let ValidateParameters { document } = call.parameters()?;
-            let tongue = call.tongue;
-            let scores = off_thread(move || Ok(validate(&Document::read(&document)?, tongue)));
-            let scores = serde_json::to_value(scores.await?);
-            let scores = scores.map_err(|_| Problem::internal("scores_unwritable"))?;
+            let ValidateParameters { document, format } = call.parameters()?;
+            let (format, tongue) = (
+                view::format(format.as_deref().unwrap_or("pdf"))?,
+                call.tongue,
+            );
+            let (scores, warnings) = off_thread(move || {
+                let document = Document::read(&document)?;
+                Ok((
+                    validate(&document, tongue),
+                    warnings(&document, format, tongue),
+                ))
+            })
+            .await?;
+            let scores = serde_json::to_value(scores);
+            let mut scores = scores.map_err(|_| Problem::internal("scores_unwritable"))?;
+            if let Some(scores) = scores.as_object_mut() {
+                scores.insert("warnings".to_owned(), warnings.into());
+            }
             Ok(Reply::Data(scores))
         }
         .boxed()
     }
-}
-
-fn language(tongue: Tongue) -> String {
-    match tongue {
-        Tongue::Spanish => "es",
-        Tongue::English => "en",
-    }
-    .to_owned()
 }
 
 #[cfg(test)]

@@ -3,19 +3,24 @@
 //! The service's `system` text precedes the route's `prompt`, so that different requests share the K/V blocks of their common
 //! prefix. As with `process`, every response is cached for the service.
 
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
 use ultrakv_gateway_inference::process::{
     CacheUse, Door, KeepHints, Priority, ProcessEvent, ProcessOutcome, ProcessRequest,
     ProcessStream, Processor, Sampling, ms, seconds,
 };
+use ultrakv_services::analysis::named_label;
 
 use super::{Action, ActionSignature, Call, Piece, Reply};
+use crate::placeholder;
 
 /// What the caller is told is wrong when the model cannot take the prompt.
 const PROMPT: &str = "prompt";
@@ -36,6 +41,16 @@ struct Parameters {
     session_id: Option<String>,
     priority: Option<String>,
     stream: Option<bool>,
+    /// The labels of which the answer must name one, each with its other spellings.
+    #[serde(default)]
+    labels: BTreeMap<String, Vec<String>>,
+}
+
+/// Turns what the model wrote into the action's result.
+struct ResultBuilder {
+    model: String,
+    labels: BTreeMap<String, Vec<String>>,
+    placeholder: Option<&'static str>,
 }
 
 impl Action for Generate {
@@ -51,6 +66,7 @@ impl Action for Generate {
                 "session_id",
                 "priority",
                 "stream",
+                "labels",
             ],
             tells: &[
                 "text",
@@ -65,6 +81,8 @@ impl Action for Generate {
                 "reused_tokens",
                 "computed_tokens",
                 "finish_reason",
+                "label",
+                "warnings",
             ],
         }
     }
@@ -76,17 +94,22 @@ impl Action for Generate {
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let processor = &call.state.processor;
-            let parameters: Parameters = call.parameters()?;
+            let mut parameters: Parameters = call.parameters()?;
+            let builder = ResultBuilder {
+                model: processor.model().name.clone(),
+                labels: std::mem::take(&mut parameters.labels),
+                placeholder: placeholder::warning(&call.state.settings, call.tongue),
+            };
             let in_pieces = call.events.are_sent(parameters.stream);
             let request = request(&call, parameters, processor)?;
             if in_pieces {
                 let stream = processor.open(&call.caller, request, call.deadline).await;
                 let stream = stream.map_err(|error| error.problem(PROMPT))?;
-                return Ok(Reply::Pieces(pieces(stream, processor.clone())));
+                return Ok(Reply::Pieces(pieces(stream, builder)));
             }
             let outcome = processor.run(&call.caller, request, call.deadline).await;
             let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
-            Ok(Reply::Data(told(&outcome, processor)))
+            builder.result(&outcome).map(Reply::Data)
         }
         .boxed()
     }
@@ -144,35 +167,52 @@ fn request(
 /// The answer as it is made. Whoever drops it ends its generation, unless somebody else waits for the same.
 fn pieces(
     stream: ProcessStream,
-    processor: Processor,
+    builder: ResultBuilder,
 ) -> BoxStream<'static, Result<Piece, Problem>> {
-    let next = |(mut stream, processor): (ProcessStream, Processor)| async move {
+    let next = |(mut stream, builder): (ProcessStream, ResultBuilder)| async move {
         let piece = match stream.next().await {
             Ok(ProcessEvent::Delta(text)) => Ok(Piece::Text(text)),
-            Ok(ProcessEvent::Done(outcome)) => Ok(Piece::Result(told(&outcome, &processor))),
+            Ok(ProcessEvent::Done(outcome)) => builder.result(&outcome).map(Piece::Result),
             Err(error) => Err(error.problem(PROMPT)),
         };
-        Some((piece, (stream, processor)))
+        Some((piece, (stream, builder)))
     };
     // It is read up to its result or its first failure, and no further.
-    futures::stream::unfold((stream, processor), next).boxed()
+    futures::stream::unfold((stream, builder), next).boxed()
 }
 
-/// What the profile makes the answer of.
-fn told(outcome: &ProcessOutcome, processor: &Processor) -> serde_json::Value {
-    let answer = &outcome.answer;
-    json!({
-        "text": answer.text,
-        "cache_hit": outcome.cache == CacheUse::Response,
-        "cache": outcome.cache.name(),
-        "coalesced": outcome.coalesced,
-        "latency_ms": ms(outcome.latency_us),
-        "processing_time": seconds(outcome.latency_us),
-        "model": processor.model().name,
-        "prompt_tokens": answer.prompt_tokens,
-        "completion_tokens": answer.completion_tokens,
-        "reused_tokens": outcome.reused_tokens,
-        "computed_tokens": outcome.computed_tokens,
-        "finish_reason": answer.finish.name(),
-    })
+impl ResultBuilder {
+    /// What the profile makes the answer of.
+    fn result(&self, outcome: &ProcessOutcome) -> Result<Value, Problem> {
+        let answer = &outcome.answer;
+        Ok(json!({
+                "text": answer.text,
+                "label": self.label(&answer.text)?,
+                "warnings": self.placeholder.as_slice(),
+            "cache_hit": outcome.cache == CacheUse::Response,
+            "cache": outcome.cache.name(),
+            "coalesced": outcome.coalesced,
+            "latency_ms": ms(outcome.latency_us),
+            "processing_time": seconds(outcome.latency_us),
+            "model": self.model,
+            "prompt_tokens": answer.prompt_tokens,
+            "completion_tokens": answer.completion_tokens,
+            "reused_tokens": outcome.reused_tokens,
+            "computed_tokens": outcome.computed_tokens,
+            "finish_reason": answer.finish.name(),
+        }))
+    }
+
+    /// The label that the text names; none if the route has no labels.
+    fn label(&self, text: &str) -> Result<Option<&str>, Problem> {
+        if self.labels.is_empty() {
+            return Ok(None);
+        }
+        named_label(text, &self.labels).map(Some).ok_or_else(|| {
+            let labels = Vec::from_iter(self.labels.keys().map(String::as_str)).join(", ");
+            let detail = format!("the model did not answer with one of the labels {labels}");
+            Problem::new(StatusCode::NOT_IMPLEMENTED, "label_not_recognized", detail)
+                .hint("start the node with a model that follows instructions (`--model`), or set `model.servers`")
+        })
+    }
 }

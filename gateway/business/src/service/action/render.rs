@@ -6,8 +6,9 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;
+use ultrakv_services::analysis::Tongue;
 use ultrakv_services::export::{
-    Document, DocumentType, ExportError, File, Format, SectionSource, Source, render,
+    Document, DocumentType, ExportError, File, Format, SectionSource, Source, render, warnings,
 };
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
@@ -24,13 +25,16 @@ struct Parameters {
     format: String,
     document_type: Option<DocumentType>,
     language: Option<String>,
+    /// Warnings about the content, sent before those of the export.
+    #[serde(default)]
+    warnings: Vec<String>,
 }
 
 impl Action for Render {
     fn terms(&self) -> ActionSignature {
         ActionSignature {
             needs: &["title", "sections", "format"],
-            takes: &["document_type", "language"],
+            takes: &["document_type", "language", "warnings"],
             tells: &["nothing"],
         }
     }
@@ -47,29 +51,39 @@ impl Action for Render {
                 format,
                 document_type,
                 language,
+                mut warnings,
             } = call.parameters()?;
             let source = Source {
                 title,
                 sections,
                 document_type,
-                language: Some(language.unwrap_or_else(|| tag(call.tongue).to_owned())),
+                language,
                 ..Source::default()
             };
-            let written = tokio::task::spawn_blocking(move || write(&source, &format)).await;
+            let tongue = call.tongue;
+            let written = tokio::task::spawn_blocking(move || write(source, &format, tongue)).await;
             let written = written.map_err(|_panicked| Problem::internal("render_failed"))?;
-            let File {
-                bytes,
-                name,
-                media_type,
-            } = written.map_err(|error| refusal(&error))?;
-            view::attachment(&name, media_type, bytes.into()).map(Reply::Whole)
+            let (file, losses) = written.map_err(|error| refusal(&error))?;
+            warnings.extend(losses);
+            view::attachment(&file.name, file.media_type, file.bytes.into(), &warnings)
+                .map(Reply::Whole)
         }
         .boxed()
     }
 }
 
-fn write(source: &Source, format: &str) -> Result<File, ExportError> {
-    render(&Document::read(source)?, Format::parse(format)?)
+/// The file, and the warnings of its export.
+fn write(
+    mut source: Source,
+    format: &str,
+    tongue: Tongue,
+) -> Result<(File, Vec<String>), ExportError> {
+    source.language = Some(source.language_or(tag(tongue)).to_owned());
+    let (document, format) = (Document::read(&source)?, Format::parse(format)?);
+    Ok((
+        render(&document, format)?,
+        warnings(&document, format, tongue),
+    ))
 }
 
 fn refusal(error: &ExportError) -> Problem {

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
+use crate::placeholder::stored_warnings;
 use crate::task::document::DOCUMENT;
 use crate::task::export::EXPORT;
 use crate::task::{Card, TaskError, Tasks, Wanted};
@@ -136,7 +137,8 @@ async fn perform(
             let card = tasks.card(service, id()?, deadline).await?;
             let file = card.files.last().ok_or(TaskError::FileMissing)?;
             let bytes = tasks.file(service, file, deadline).await?;
-            let told = view::attachment(&file.name, &file.media_type, bytes);
+            let warnings = stored_warnings(&card.result, call.tongue);
+            let told = view::attachment(&file.name, &file.media_type, bytes, &warnings);
             return Ok(told.map(Reply::Whole));
         }
         Operation::Totals => totals(call).await?,

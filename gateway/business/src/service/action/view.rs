@@ -7,12 +7,18 @@ use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
+use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::Tongue;
-use ultrakv_services::export::Format;
+use ultrakv_services::export::{Format, ascii_file_name};
 
+use crate::placeholder::stored_warnings;
+use crate::service::WARNING;
 use crate::task::{Card, Fault, FileCard, TaskError, TaskId};
+
+/// What is percent-encoded in a warning header, besides all that is not ASCII.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// A service's own names for task states, such as `running: processing`.
 pub(super) type StatusNames = BTreeMap<String, String>;
@@ -38,6 +44,7 @@ pub(super) fn task(card: &Card, words: &StatusNames, tongue: Tongue) -> Value {
         "attempt": card.attempt,
         "node": card.node(),
         "result": card.result,
+        "warnings": stored_warnings(&card.result, tongue),
         "documents": documents,
         "file_name": main.map(|file| &file.name),
         "file_size": main.map(FileCard::bytes),
@@ -78,14 +85,28 @@ pub(super) fn id(text: Option<&str>) -> Result<TaskId, TaskError> {
     text.and_then(TaskId::parse).ok_or(TaskError::Missing)
 }
 
-/// A file, to be kept and never to be run in the page of a browser. Its name may be in any script.
+/// A file, to be kept and never to be run in the page of a browser. Its name may be in any script, and is given in ASCII
+/// too, for clients such as curl. Each warning is a header.
 ///
 /// # Source
 /// RFC 6266, section 4.3, with the encoding of RFC 8187, section 3.2, which quoted ASCII cannot break out of.
-pub(super) fn attachment(name: &str, media_type: &str, bytes: Bytes) -> Result<Response, Problem> {
-    let name = percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC);
-    let disposition = format!("attachment; filename*=UTF-8''{name}");
-    let response = Response::builder()
+pub(super) fn attachment(
+    name: &str,
+    media_type: &str,
+    bytes: Bytes,
+    warnings: &[impl AsRef<str>],
+) -> Result<Response, Problem> {
+    let (plain, name) = (
+        ascii_file_name(name),
+        utf8_percent_encode(name, NON_ALPHANUMERIC),
+    );
+    let disposition = format!("attachment; filename=\"{plain}\"; filename*=UTF-8''{name}");
+    let mut response = Response::builder();
+    for warning in warnings {
+        let warning = utf8_percent_encode(warning.as_ref(), ESCAPED);
+        response = response.header(WARNING, warning.to_string());
+    }
+    let response = response
         .header(header::CONTENT_TYPE, media_type)
         .header(header::CONTENT_DISPOSITION, disposition)
         .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
@@ -115,19 +136,21 @@ pub(super) fn format(name: &str) -> Result<Format, Problem> {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::HeaderValue;
-
     use super::*;
 
     #[test]
     fn a_file_keeps_its_name_and_no_header_can_be_broken_by_it() {
-        let told = attachment("Año\"\r\n1.pdf", "application/pdf", Bytes::new());
-        let told = told.map(|response| response.headers()["content-disposition"].clone());
-        let expected = "attachment; filename*=UTF-8''A%C3%B1o%22%0D%0A1%2Epdf";
-        assert_eq!(
-            told.ok().as_ref().map(HeaderValue::as_bytes),
-            Some(expected.as_bytes())
+        let file = attachment(
+            "Año\"\r\n1.pdf",
+            "application/pdf",
+            Bytes::new(),
+            &["ñ 5%\n"],
         );
+        let file = file.expect("valid headers");
+        let expected =
+            "attachment; filename=\"Ano___1.pdf\"; filename*=UTF-8''A%C3%B1o%22%0D%0A1%2Epdf";
+        assert_eq!(file.headers()["content-disposition"], expected);
+        assert_eq!(file.headers()[WARNING], "%C3%B1 5%25%0A");
     }
 
     #[test]

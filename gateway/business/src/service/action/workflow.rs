@@ -8,9 +8,10 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::Tongue;
-use ultrakv_services::workflow::{Definition, Workflow as Checked};
+use ultrakv_services::workflow::{Definition, StepType, Workflow as Checked};
 
 use super::{Action, ActionSignature, Call, Reply, view};
+use crate::placeholder::stored_warnings;
 use crate::task::{Card, Fault, NewTask, TaskError, TaskId};
 use crate::workflow::{Kept, Order, WORKFLOW, check, run_of};
 
@@ -146,7 +147,9 @@ async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError
             };
             let mut told = told(call, &kept, card.as_ref());
             if let (Some(card), Some(told)) = (&card, told.as_object_mut()) {
-                told.insert("steps".to_owned(), steps(call, card).await?);
+                let steps = steps(call, card).await?;
+                told.insert("warnings".to_owned(), json!(warnings(call, &kept, &steps)));
+                told.insert("steps".to_owned(), steps);
             }
             Ok(told)
         }
@@ -236,6 +239,17 @@ fn told(call: &Call, kept: &Kept, run: Option<&Card>) -> Value {
         "node": run.and_then(Card::node),
         "error": run.and_then(|card| view::error(card, call.tongue)),
     })
+}
+
+/// The distinct warnings of the steps that generate text. The outputs of other steps come from other servers.
+fn warnings<'a>(call: &Call, kept: &Kept, steps: &'a Value) -> BTreeSet<&'a str> {
+    let generating = [StepType::Task, StepType::DocumentGeneration].map(StepType::name);
+    let defined = kept.definition.steps.iter();
+    defined
+        .filter(|step| generating.contains(&step.step_type.as_str()))
+        .filter_map(|step| steps.get(&step.name)?.get("output"))
+        .flat_map(|output| stored_warnings(output, call.tongue))
+        .collect()
 }
 
 /// What is known of each step of a run, as it was last saved.
