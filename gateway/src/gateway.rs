@@ -503,7 +503,7 @@ async fn tasks(
     settings: &Settings,
 ) -> Result<Tasks, StartError> {
     let clock = node.clock().clone();
-    let writer = Writer::new(processor.clone(), clock.clone());
+    let writer = Writer::new(processor.clone(), clock.clone()).with_settings(settings);
     let steps = Steps::new(writer.clone(), Arc::new(outbound.clone()), clock.clone());
     let plan = TasksPlan {
         cluster: cluster.clone(),

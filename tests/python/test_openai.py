@@ -7,7 +7,7 @@ import urllib.error
 import urllib.request
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from threading import Barrier
+from threading import Barrier, Event
 
 import clientlib
 import openai
@@ -28,8 +28,8 @@ def server():
         server.shutdown()
 
 
-def start_proxy(binary, server, **settings):
-    settings |= {"outbound": {"targets": {"up": {"url": server.url}}}, "model": {"name": "m", "servers": ["up"]}}
+def start_proxy(binary, server, timeout="30s", **settings):
+    settings |= {"outbound": {"targets": {"up": {"url": server.url, "timeout": timeout}}}, "model": {"name": "m", "servers": ["up"]}}
     return clientlib.start_node(binary, settings)
 
 
@@ -115,7 +115,7 @@ def test_only_a_reproducible_response_with_a_normal_end_is_cached(proxy, server,
 
 
 def test_the_process_route_completes_an_aborted_response(proxy, server):
-    server.play(stream({"content": "Ha"}, reason="abort"), stream({"content": "Half"}, {"content": " and more"}))
+    server.play(stream({"reasoning": "Hm"}, {"content": "Ha"}, reason="abort"), stream({"content": "Half"}, {"content": " and more"}))
     status, body = post(proxy, "/api/v1/kv-cache/process", b'{"text": "abort", "temperature": 0}')
     assert (status, body["result"]) == (200, "Half and more")
 
@@ -161,6 +161,26 @@ def test_failing_requests_open_the_circuit_only_if_the_server_fails_too(binary, 
     assert target["circuit"] == circuit
     assert all(error.status_code in (500, 503) for error in errors)
     assert circuit == "open" or all("roles must alternate" in str(error) for error in errors)
+
+
+def test_a_slow_response_is_awaited_and_a_hung_one_is_retried(binary, server):
+    probed, ended = Event(), Event()
+
+    def after(event, text):
+        event.wait(60)
+        yield from stream({"content": text})
+
+    def canary():
+        probed.set()
+        yield from stream({"content": "."})
+
+    with start_proxy(binary, server, timeout="4s") as node:
+        server.play(after(probed, "slow"), canary())
+        assert chat_of(node)().choices[0].message.content == "slow"
+        server.play(after(ended, "hung"), after(ended, "."), whole({"content": "retried"}))
+        assert chat_of(node)().choices[0].message.content == "retried"
+        ended.set()
+    assert json.loads(server.bodies[1])["max_tokens"] == 1
 
 
 def test_many_generations_run_at_once(proxy, server):

@@ -69,7 +69,7 @@ pub(crate) struct BodyGate {
     pub(crate) bytes_max: u64,
     is_upload: bool,
     memory: Arc<Semaphore>,
-    /// Memory of the parsed body, held until the response begins.
+    /// Memory of the parsed body, held until the response has been sent.
     parsed: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
 }
 
@@ -226,6 +226,7 @@ pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) ->
         Body::new(PermitBody {
             body,
             _place: place,
+            _memory: gate,
         })
     })
 }
@@ -269,7 +270,7 @@ impl BodyReservation {
         self.reserve(bytes)
     }
 
-    /// Grows the reservation by the size of the parsed body, and keeps it until the response begins.
+    /// Grows the reservation by the size of the parsed body, and keeps it until the response has been sent.
     ///
     /// # Errors
     /// 429 when the memory for bodies is used up.
@@ -397,6 +398,7 @@ impl HttpBody for WatchedBody {
 struct PermitBody {
     body: Body,
     _place: Option<OwnedSemaphorePermit>,
+    _memory: BodyGate,
 }
 
 impl HttpBody for PermitBody {

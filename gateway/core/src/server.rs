@@ -3,8 +3,8 @@
 //! - At most `connections_max` connections are open. At the limit, the longest idle one is closed to admit a new one; if none is
 //!   idle, the new one gets a 503.
 //! - A connection is closed if it has not sent its first request's headers within `header_timeout`, or the next request's within
-//!   [`KEEP_ALIVE`], even if it sent a part of them.
-//! - A connection is closed if a response is not complete [`ANSWER_GRACE`] after the request's deadline.
+//!   `KEEP_ALIVE`, even if it sent a part of them.
+//! - A connection is closed if a response is not complete `ANSWER_GRACE` after the request's deadline.
 //! - The TLS handshake counts towards the first request's header timeout.
 //! - Shutdown stops accepting, lets requests in progress finish until the deadline, and then drops them.
 

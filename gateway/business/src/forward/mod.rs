@@ -181,12 +181,11 @@ impl Forwarder {
         let (forwarder, target) = (self.clone(), fetch.target.name().to_owned());
         let write = tokio::spawn(trace::carried(async move {
             let reply = fetch.target.call(&fetch.call()).await;
-            // Without a response, or after a 5xx, the write may have been applied.
-            if !reply
+            // Without a response, or after a 5xx, the write may have been applied. So may an earlier try of an idempotent one.
+            let is_refused = reply
                 .as_ref()
-                .is_ok_and(|reply| reply.status.is_client_error())
-                && !reply.as_ref().is_err_and(is_unsent)
-            {
+                .map_or_else(is_unsent, |reply| reply.status.is_client_error());
+            if fetch.method.is_idempotent() || !is_refused {
                 forwarder.forget(&fetch, &fetch.marker_key()).await;
             }
             reply

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError};
 
-use super::outbound::{Errand, Outside, Refused};
+use super::outside::{Errand, Outside, Refused};
 use crate::task::Fault;
 
 /// By which a receiver tells a repetition: equal for every attempt at one step.

@@ -18,7 +18,7 @@ use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_gateway_core::auth::Payer;
 use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
 
-use super::outbound::Refused;
+use super::outside::Refused;
 use super::step::{StepContext, Steps, may_repeat};
 use crate::task::{Done, Fault, Job, Stop, TaskError, Work};
 

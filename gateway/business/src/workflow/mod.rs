@@ -21,7 +21,7 @@
 pub mod agent;
 mod calls;
 mod driver;
-pub mod outbound;
+pub mod outside;
 mod step;
 mod store;
 

@@ -12,7 +12,7 @@ use ultrakv_services::export::{DocumentType, Format};
 use ultrakv_services::workflow::{Definition, Start, StepSource, StepType};
 
 use super::agent;
-use super::outbound::{Errand, Outside, Refused};
+use super::outside::{Errand, Outside, Refused};
 use crate::task::document::{DOCUMENT, Order, Writer};
 use crate::task::{Done, Fault, NewTask, TaskId, Tasks};
 

@@ -114,7 +114,12 @@ impl Places {
             .allow_methods(methods)
             // Tokens are sent by the page itself; cookies mean nothing here, so they are not allowed.
             .allow_headers(AllowHeaders::mirror_request())
-            .expose_headers([header::ETAG, header::RETRY_AFTER, REQUEST_ID])
+            .expose_headers([
+                header::ETAG,
+                header::RETRY_AFTER,
+                REQUEST_ID,
+                HeaderName::from_static("x-warning"),
+            ])
             .max_age(PAGES_FOR);
         Some(layer)
     }

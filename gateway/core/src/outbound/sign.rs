@@ -4,7 +4,6 @@
 //! Standard Webhooks 1.0.0, section "Signature scheme": HMAC-SHA256 over `ID.TIMESTAMP.BODY`, in base64 after `v1,`.
 
 use std::fmt;
-use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -51,11 +50,8 @@ impl Secrets {
     /// # Errors
     /// What is wrong with it, without a word of what it holds.
     pub(super) fn read(path: &Path) -> Result<Self, String> {
-        let found = fs::metadata(path).map_err(|error| error.to_string())?;
-        if found.len() > FILE_BYTES_MAX {
-            return Err(format!("it is larger than {FILE_BYTES_MAX} bytes"));
-        }
-        Self::parse(&fs::read_to_string(path).map_err(|error| error.to_string())?)
+        let text = ultrakv_config::text::read(path, FILE_BYTES_MAX);
+        Self::parse(&text.map_err(|error| error.to_string())?)
     }
 
     fn parse(text: &str) -> Result<Self, String> {

@@ -137,7 +137,7 @@ fn server_config(settings: &TlsSettings) -> Result<ServerConfig, TlsError> {
         reason,
     };
     let chain = certificates(&settings.cert)?;
-    let key = PrivateKeyDer::from_pem_file(&settings.key)
+    let key = PrivateKeyDer::from_pem_slice(read(&settings.key, "private key")?.as_bytes())
         .map_err(|error| unreadable(&settings.key, "private key", &error))?;
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -172,13 +172,18 @@ fn server_config(settings: &TlsSettings) -> Result<ServerConfig, TlsError> {
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const WHAT: &str = "certificate";
-    let found = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect::<Result<Vec<_>, pem::Error>>)
+    let found = CertificateDer::pem_slice_iter(read(path, WHAT)?.as_bytes())
+        .collect::<Result<Vec<_>, pem::Error>>()
         .map_err(|error| unreadable(path, WHAT, &error))?;
     if found.is_empty() {
         return Err(unreadable(path, WHAT, &"the file contains none"));
     }
     Ok(found)
+}
+
+fn read(path: &Path, what: &'static str) -> Result<String, TlsError> {
+    const BYTES_MAX: u64 = 16 << 20;
+    ultrakv_config::text::read(path, BYTES_MAX).map_err(|error| unreadable(path, what, &error))
 }
 
 fn unreadable(path: &Path, what: &'static str, reason: &dyn std::fmt::Display) -> TlsError {

@@ -265,8 +265,12 @@ impl Processor {
             // who has time follow somebody who has little: a flight that would come too late for its first passenger never takes off.
             let in_hurry = u8::from(!is_unhurried);
             let patience = magnitude(inner.clock.remaining(deadline));
-            let flight = [key.as_bytes().as_slice(), &[in_hurry, patience]].concat();
-            let flight = *opaque_key(&domain.effective, &flight).as_bytes();
+            let mut flight = blake3::Hasher::new();
+            flight.update(key.as_bytes()).update(&[in_hurry, patience]);
+            if let Extension::Relay(relayed) = &extension {
+                relayed.hash_delivery(&mut flight);
+            }
+            let flight = *opaque_key(&domain.effective, flight.finalize().as_bytes()).as_bytes();
             inner.flights.join(flight)
         } else {
             let (lead, subscription) = inner.flights.alone();

@@ -12,6 +12,7 @@ use futures::{FutureExt, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gateway_inference::api::events::keep_flowing;
 use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
 use ultrakv_gateway_inference::process::{
     CacheUse, Door, KeepHints, Priority, ProcessEvent, ProcessOutcome, ProcessRequest,
@@ -104,7 +105,8 @@ impl Action for Generate {
             let request = request(&call, parameters, processor)?;
             if in_pieces {
                 let stream = processor.open(&call.caller, request, call.deadline).await;
-                let stream = stream.map_err(|error| error.problem(PROMPT))?;
+                let mut stream = stream.map_err(|error| error.problem(PROMPT))?;
+                keep_flowing(&mut stream, &call.headers);
                 return Ok(Reply::Pieces(pieces(stream, builder)));
             }
             let outcome = processor.run(&call.caller, request, call.deadline).await;

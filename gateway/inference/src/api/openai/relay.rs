@@ -111,12 +111,21 @@ fn read(
 
 /// As much of the sampling as decides whether the response is reproducible, and how long it may be.
 fn sampling(request: &RawRequest) -> Sampling {
-    let seed = request.get::<serde_json::Number>("seed");
+    // vLLM's disaggregated prefill responds with block handles that are valid once.
+    let is_repeatable = request
+        .get::<Value>("kv_transfer_params")
+        .is_none_or(|value| value.is_null());
+    let seed = request
+        .get::<serde_json::Number>("seed")
+        .filter(|_| is_repeatable);
     Sampling {
         tokens_max: request
             .get("max_completion_tokens")
             .or_else(|| request.get("max_tokens")),
-        temperature: request.get("temperature").unwrap_or(1.0),
+        temperature: request
+            .get("temperature")
+            .filter(|_| is_repeatable)
+            .unwrap_or(1.0),
         top_p: 1.0,
         // To vLLM and llama.cpp, -1 means a random seed.
         seed: seed.filter(|seed| seed.as_i64() != Some(-1)).map(|_| 0),

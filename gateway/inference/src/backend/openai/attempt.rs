@@ -17,7 +17,9 @@ const PROBE_TIME: std::time::Duration = std::time::Duration::from_secs(2);
 pub(super) enum AttemptError {
     /// The request was not sent.
     Unsent,
-    /// The response did not come, broke off, or is not in `OpenAI`'s protocol.
+    /// The server hangs.
+    Silent,
+    /// The response broke off, or is not in `OpenAI`'s protocol.
     Broken,
     Rejected(Rejection),
     /// No server can complete the response.
@@ -31,7 +33,8 @@ impl From<OutboundError> for AttemptError {
                 tracing::error!(%error, "a model server's response is too long");
                 Self::Lost
             }
-            OutboundError::Silent { .. } | OutboundError::Broken { .. } => Self::Broken,
+            OutboundError::Silent { .. } => Self::Silent,
+            OutboundError::Broken { .. } => Self::Broken,
             _ => Self::Unsent,
         }
     }
@@ -48,6 +51,8 @@ impl From<Diverged> for AttemptError {
 pub(super) struct Attempt {
     pub(super) route: &'static str,
     pub(super) body: Bytes,
+    /// A streamed request for one token on the same route.
+    pub(super) canary: Bytes,
     pub(super) is_stream: bool,
     /// Whether the client sees the server's own finish reason. If not, an aborted response is a failure.
     pub(super) is_relayed: bool,
@@ -75,19 +80,36 @@ impl Attempt {
                 .await
                 .map_err(|_| AttemptError::Unsent)?;
         }
-        // Without a stream a server is silent until it has finished, so only a probe shows that it hangs.
+        // Without a stream a server is silent until it has finished, so only another request shows that its engine hangs.
         let hangs = async {
+            let canary = async || {
+                target
+                    .call_once(&self.call(target, &self.canary))
+                    .await?
+                    .next()
+                    .await
+            };
             loop {
-                tokio::time::sleep(target.timeout()).await;
-                if probe(target).await == Some(false) {
+                tokio::time::sleep(target.timeout() / 2).await;
+                if let Err(OutboundError::Silent { .. }) = canary().await {
                     break;
                 }
             }
         };
         tokio::select! {
             response = self.exchange(target, progress, emit) => response,
-            () = hangs, if !self.is_stream => Err(AttemptError::Broken),
+            () = hangs, if !self.is_stream => Err(AttemptError::Silent),
         }
+    }
+
+    fn call(&self, target: &Target, body: &Bytes) -> Call {
+        Call::new(Method::POST, path(target, self.route), Deadline::NEVER)
+            .header(
+                header::CONTENT_TYPE,
+                HeaderValue::from_static("application/json"),
+            )
+            .body(body.clone())
+            .judged_by_caller()
     }
 
     async fn exchange(
@@ -96,14 +118,7 @@ impl Attempt {
         progress: &mut Progress,
         mut emit: impl FnMut(&Value),
     ) -> Result<Response, AttemptError> {
-        let call = Call::new(Method::POST, path(target, self.route), Deadline::NEVER)
-            .header(
-                header::CONTENT_TYPE,
-                HeaderValue::from_static("application/json"),
-            )
-            .body(self.body.clone())
-            .patient(!self.is_stream)
-            .judged_by_caller();
+        let call = self.call(target, &self.body).patient(!self.is_stream);
         let mut reply = target.call_once(&call).await?;
         if !reply.status.is_success() {
             let (status, retry_after) = (
@@ -118,7 +133,7 @@ impl Attempt {
             )));
         }
         let mut add = |progress: &mut Progress, mut chunk: Value| {
-            progress.add(&mut chunk)?;
+            progress.add(&mut chunk, self.is_relayed)?;
             emit(&chunk);
             Ok::<(), Diverged>(())
         };

@@ -3,7 +3,7 @@
 //! A prompt goes to the server that has seen its longest prefix. If that server fails, the next one is tried, and after a pause
 //! all of them again. [`progress`] decides whether a response that has begun can continue elsewhere.
 //!
-//! A request can make a healthy server fail, so a failure counts for the circuit breaker only if a probe confirms it.
+//! A request can make a healthy server fail, so an error counts for the circuit breaker only if a probe confirms it.
 
 mod affinity;
 mod attempt;
@@ -184,6 +184,7 @@ impl Servers {
                 "completions"
             },
             body: raw.body(self.salted.then_some(request.salt)).into(),
+            canary: raw.canary().into(),
             is_stream: raw.is_stream(),
             is_relayed: request.relayed.is_some(),
         }
@@ -212,6 +213,14 @@ async fn judge(
     let rejection = match error {
         AttemptError::Lost => return Err(Failure::Error(ProcessError::Lost)),
         AttemptError::Unsent => return Ok(None),
+        AttemptError::Silent => {
+            // A server lists its models even when its engine hangs.
+            if is_first() {
+                target.judge(false);
+            }
+            tracing::warn!(server = target.name(), "a model server is silent");
+            return Ok(None);
+        }
         AttemptError::Broken => None,
         AttemptError::Rejected(rejection) => Some(rejection),
     };

@@ -42,18 +42,19 @@ impl Progress {
         !self.has_more && (is_reproducible || self.text.is_empty())
     }
 
-    /// Adds a chunk, after removing from it what the client already has.
-    pub(super) fn add(&mut self, chunk: &mut Value) -> Result<(), Diverged> {
+    /// Adds a chunk, after removing from it what the client already has. Unless it `is_relayed`, the client gets only its text.
+    pub(super) fn add(&mut self, chunk: &mut Value, is_relayed: bool) -> Result<(), Diverged> {
+        let is_plain = !is_relayed || is_plain(chunk);
         let piece = text_of(chunk);
         let known = self.text.get(self.read..).ok_or(Diverged)?;
         let new = match piece.strip_prefix(known) {
             Some(new) => new.to_owned(),
-            None if known.starts_with(piece) && is_plain(chunk) => String::new(),
+            None if known.starts_with(piece) && is_plain => String::new(),
             None => return Err(Diverged),
         };
         self.read += piece.len();
         self.text.push_str(&new);
-        self.has_more |= !is_plain(chunk);
+        self.has_more |= !is_plain;
         if self.is_resumed {
             self.continue_in(chunk, &new);
         }

@@ -59,6 +59,28 @@ impl RawRequest {
         self.get("stream") == Some(true)
     }
 
+    /// Hashes the fields that are about delivery.
+    pub(crate) fn hash_delivery(&self, hasher: &mut blake3::Hasher) {
+        let options = self
+            .fields
+            .get("stream_options")
+            .map_or("", |options| options.get());
+        hasher
+            .update(&[u8::from(self.is_stream())])
+            .update(options.as_bytes());
+    }
+
+    /// The smallest streamed request to the same model.
+    pub(super) fn canary(&self) -> Vec<u8> {
+        let (name, prompt) = if self.is_chat {
+            ("messages", json!([{"role": "user", "content": "."}]))
+        } else {
+            ("prompt", json!("."))
+        };
+        let body = json!({"model": self.get::<Value>("model"), name: prompt, "max_tokens": 1, "stream": true});
+        body.to_string().into_bytes()
+    }
+
     /// Hashes every field that is not about delivery.
     pub(crate) fn hash(&self, hasher: &mut blake3::Hasher) {
         for (name, value) in &self.fields {
@@ -70,7 +92,7 @@ impl RawRequest {
         }
     }
 
-    /// The bytes to send. The only additions are the salt, and a request for a stream's usage, which quotas need.
+    /// The bytes to send. The node's salt replaces the client's, and a stream asks for its usage, which quotas need.
     pub(super) fn body(&self, salt: Option<&str>) -> Vec<u8> {
         let salt = salt.and_then(|salt| to_raw_value(salt).ok());
         let mut options: serde_json::Map<String, Value> =
@@ -84,7 +106,8 @@ impl RawRequest {
         let fields = self
             .fields
             .iter()
-            .map(|(name, value)| (name.as_str(), value));
+            .map(|(name, value)| (name.as_str(), value))
+            .filter(|(name, _)| *name != "cache_salt");
         serde_json::to_vec(&fields.chain(added).collect::<BTreeMap<_, _>>()).unwrap_or_default()
     }
 }
