@@ -1,7 +1,7 @@
 //! Parser for `.env` files: one `NAME=value` per line.
 //!
 //! As in shells and container runtimes, `#` starts a comment, `export` may precede a name, and one pair of quotes around a
-//! value is removed. Nothing is expanded, so `$` is literal. Names may be in any letter case.
+//! value is removed. Nothing is expanded, so `$` is literal. Known, prefixed names may be in any letter case.
 
 use crate::problem::{Origin, Problem};
 
@@ -10,7 +10,7 @@ use crate::problem::{Origin, Problem};
 pub(crate) struct Line {
     /// Counted from 1.
     pub(crate) number: u64,
-    /// The variable, in upper case.
+    /// The variable.
     pub(crate) name: String,
     /// Its value, without quotes.
     pub(crate) value: String,
@@ -59,10 +59,12 @@ fn read_line(line: &str) -> Result<(String, String), &'static str> {
     {
         return Err("the text before `=` is not a valid variable name");
     }
-    Ok((
-        name.to_ascii_uppercase(),
-        read_value(value.trim())?.to_owned(),
-    ))
+    // Other programs share such files, so only a name that is certainly ours may be in any case.
+    let upper = name.to_ascii_uppercase();
+    let is_ours =
+        crate::environment::is_prefixed(&upper) && crate::key::find_variable(&upper).is_some();
+    let name = if is_ours { upper } else { name.to_owned() };
+    Ok((name, read_value(value.trim())?.to_owned()))
 }
 
 fn read_value(value: &str) -> Result<&str, &'static str> {
@@ -93,7 +95,7 @@ mod tests {
 
     #[test]
     fn lines_are_read_as_shells_and_containers_read_them() {
-        let text = "# head\n\na=1\nexport B = two words # said\nC='a # b'\nD=\"q\" # c\nE=x#y\nF=\nG= # none\n";
+        let text = "# head\n\nA=1\nexport B = two words # said\nC='a # b'\nD=\"q\" # c\nE=x#y\nF=\nG= # none\n";
         let (lines, problems) = read("x.env", text);
         let pairs: Vec<(&str, &str)> = lines
             .iter()

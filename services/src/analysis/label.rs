@@ -6,10 +6,9 @@ use unicode_segmentation::UnicodeSegmentation;
 
 use super::vocabulary::{fold, unaccented};
 
-/// Words that negate a label or leave it open, in English and Spanish.
-const DOUBTS: [&str; 12] = [
-    "not", "no", "non", "never", "neither", "nor", "cannot", "or", "whether", "ni", "nunca", "o",
-];
+/// The only words that may precede a label, in English and Spanish. Any other could negate it.
+const LEAD_WORDS: &str = "the this it its it's text message review sentiment tone label answer overall is a of \
+                          el la este esta texto mensaje sentimiento tono etiqueta respuesta es un del de";
 
 /// The label that an answer names, if it names exactly one, and neither negates nor questions it. `labels` maps each label to its
 /// other spellings.
@@ -23,7 +22,8 @@ pub fn named_label<'a>(answer: &str, labels: &'a BTreeMap<String, Vec<String>>) 
     });
     let (label, position) = named.next()?;
     let mut before = answer_words.get(..position)?.split(' ');
-    let is_doubted = before.any(|word| DOUBTS.contains(&word) || word.ends_with("n't"));
+    let is_doubted =
+        before.any(|word| !word.is_empty() && !LEAD_WORDS.split(' ').any(|lead| lead == word));
     (named.next().is_none() && !is_doubted && !answer.contains('?')).then_some(label)
 }
 
@@ -54,6 +54,8 @@ mod tests {
             ("It is not positive.", None),
             ("It isn’t negative.", None),
             ("Is it positive?", None),
+            ("Far from positive.", None),
+            ("Nada positivo.", None),
             ("positively so", None),
             ("she had b", None),
             ("", None),

@@ -12,7 +12,10 @@ fn files_in_any_encoding_case_and_line_end_give_the_same_settings() {
     };
     let sources = Sources {
         files: save("kv.yaml", "\u{feff}# sizes\rcache:\r  bytes_max: 2GiB\r"),
-        env_files: save("kv.env", "\u{feff}# policy\rkv_cache_strategy=LRU\r"),
+        env_files: save(
+            "kv.env",
+            "\u{feff}# policy\rkv_cache_strategy=LRU\rport=none\r",
+        ),
         ..Sources::default()
     };
     let cache = load(&sources).expect("settles").settings.cache;

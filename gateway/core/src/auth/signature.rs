@@ -132,6 +132,8 @@ impl Signer {
         let [name, scopes, secret] = words.as_slice() else {
             return Err("it does not have exactly three fields");
         };
+        // Quotes are part of the key, as they are for the signer.
+        let secret = line.split_whitespace().nth(2).unwrap_or(secret);
         let scopes = scopes.split(',').map(str::parse::<Word>);
         let scopes = scopes
             .collect::<Result<_, _>>()

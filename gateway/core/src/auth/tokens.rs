@@ -145,6 +145,11 @@ impl Tokens {
                 [service, token] => (service, token),
                 _ => return Err(TokenFileError::Malformed { line }),
             };
+            // Clients may send a quoted token with its quotes.
+            let written = content.split_whitespace().nth(1).unwrap_or(token);
+            let token = Some(token)
+                .filter(|token| token.chars().count() >= TOKEN_CHARS_MIN)
+                .unwrap_or(written);
             if token.chars().count() < TOKEN_CHARS_MIN {
                 return Err(TokenFileError::TooShort { line });
             }
@@ -153,24 +158,26 @@ impl Tokens {
                 let service = unknown.service().to_owned();
                 return Err(TokenFileError::UnknownService { line, service });
             }
-            let digest = digest(token);
+            let spellings = BTreeSet::from([digest(token), digest(written)]);
             let same = entries
                 .iter()
                 .zip(&lines)
-                .find(|(entry, _)| entry.digest == digest);
+                .find(|(entry, _)| spellings.contains(&entry.digest));
             if let Some((_, first)) = same {
                 return Err(TokenFileError::Repeated {
                     line,
                     first: *first,
                 });
             }
-            let [a, b, c, d, ..] = digest;
-            entries.push(Entry {
-                digest,
-                name: format!("file:{a:02x}{b:02x}{c:02x}{d:02x}"),
-                scopes,
-            });
-            lines.push(line);
+            let [a, b, c, d, ..] = digest(written);
+            for digest in spellings {
+                entries.push(Entry {
+                    digest,
+                    name: format!("file:{a:02x}{b:02x}{c:02x}{d:02x}"),
+                    scopes: scopes.clone(),
+                });
+                lines.push(line);
+            }
         }
         if entries.is_empty() {
             Err(TokenFileError::Empty)
@@ -269,6 +276,7 @@ mod tests {
         let tokens = Tokens::read(file.path(), &services()).expect("the file is well formed");
         let found = tokens.find(&digest("0123456789abcdef"));
         assert_eq!(found.expect("a known token").1, &Scopes::whole("alpha"));
+        assert!(tokens.find(&digest("\"0123456789abcdef\"")).is_some());
     }
 
     #[test]
