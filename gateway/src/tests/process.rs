@@ -212,6 +212,23 @@ async fn a_full_house_says_busy_and_when_to_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_slot_is_free_once_a_client_has_its_response() {
+    let served = serve(|settings| {
+        settings.process.generations_concurrent_max = 1;
+        settings.process.queue_max = 0;
+    })
+    .await;
+    for number in 0..32 {
+        let body = json!({"text": format!("request {number}"), "max_length": 1, "stream": number % 2 == 0});
+        let request = served
+            .post(PROCESS, &body)
+            .header("cache-control", "no-store");
+        let (status, answer) = read(request).await;
+        assert_eq!(status, StatusCode::OK, "{answer}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn who_would_wait_too_long_is_told_at_once_and_cached_answers_and_batches_never_are() {
     /// Nearly what the context holds: however late the others come on a busy machine, it is thought to go on.
     const LONGEST: u32 = 60_000;
@@ -248,7 +265,6 @@ async fn who_would_wait_too_long_is_told_at_once_and_cached_answers_and_batches_
     let (status, told) = batch.await.expect("an answer");
     assert_eq!(status, StatusCode::OK, "{told}");
     assert_eq!(told["results"][0]["success"], true, "{told}");
-    served.until("ultrakv_generations_active", 0.0).await;
     assert_eq!(served.process(&ask(TEXT)).await.0, StatusCode::OK);
 }
 

@@ -151,7 +151,7 @@ pub(crate) struct GenerationPermit {
     work: Work,
     waited: Duration,
     running_for: Stopwatch,
-    _seat: OwnedSemaphorePermit,
+    seat: Option<OwnedSemaphorePermit>,
 }
 
 impl GenerationPermit {
@@ -289,6 +289,7 @@ impl Admission {
             }
             Err(refusal) => {
                 let refusal = refused(&ticket.service, refusal);
+                drop(waiter.seat);
                 // A newcomer that left in this instant knows already.
                 let _left = waiter.reply.send(Err(refusal));
             }
@@ -340,6 +341,7 @@ impl Admission {
                 // A newcomer would wait about as long as this one was to.
                 let room_in = late.foreseen;
                 let refusal = refused(&ticket.service, ProcessError::TooLate { room_in });
+                drop(late.seat);
                 // A waiter that left in this instant knows already.
                 let _left = late.reply.send(Err(refusal));
             }
@@ -374,7 +376,7 @@ impl Admission {
             work,
             waited,
             running_for: self.shared.clock.stopwatch(),
-            _seat: seat,
+            seat: Some(seat),
         }
     }
 
@@ -407,6 +409,8 @@ impl Admission {
 
 impl Drop for GenerationPermit {
     fn drop(&mut self) {
+        // The queue permit goes first, so that a slot that is reported free can be requested.
+        drop(self.seat.take());
         self.admission.shared.slots.lock().free(self.slot);
         self.admission.poke();
     }

@@ -92,11 +92,16 @@ impl RequestContext {
         backend: &Arc<dyn Backend>,
         lead: &Lead,
     ) -> Result<Option<(Prepared, Vec<CachedBlock>)>, ProcessError> {
-        if self.found_meanwhile(lead).await {
+        if let Some(found) = self.found_meanwhile().await {
+            lead.finish(Ok(found));
             return Ok(None);
         }
         let (permit, prompt) = self.wait_for_turn(backend).await?;
-        if permit.waited() >= LOOK_AGAIN_AFTER && self.found_meanwhile(lead).await {
+        if permit.waited() >= LOOK_AGAIN_AFTER
+            && let Some(found) = self.found_meanwhile().await
+        {
+            drop(permit);
+            lead.finish(Ok(found));
             return Ok(None);
         }
         let prepared = self.begin(backend, permit, prompt).await?;
@@ -104,20 +109,17 @@ impl RequestContext {
         Ok(Some((prepared, restored)))
     }
 
-    /// Between our first look and the start of this flight an equal one may have landed. Lands with its answer, if so.
-    pub(super) async fn found_meanwhile(&self, lead: &Lead) -> bool {
+    /// The response of an identical request that finished after this one's first lookup.
+    pub(super) async fn found_meanwhile(&self) -> Option<FlightResult> {
         let found = self
             .inner
             .cached_answer(&self.request, self.domain, &self.key);
-        let Some(answer) = found.await else {
-            return false;
-        };
-        lead.finish(Ok(FlightResult {
+        let answer = found.await?;
+        Some(FlightResult {
             answer: Arc::new(answer),
             cache: CacheUse::Response,
             first_token_us: elapsed_us(&self.stopwatch),
-        }));
-        true
+        })
     }
 
     /// Waits for a slot. The prompt is tokenized before, so that it is known what the request will cost, and so that its blocks can
@@ -129,15 +131,19 @@ impl RequestContext {
         let admission = &self.inner.admission;
         let seat = admission.seat(&self.service)?;
         let prompt = self.encode(backend).await?;
-        let claim = SlotRequest {
+        let claim = self.slot_request(self.work(backend, &prompt).await);
+        let permit = admission.admit(seat, claim).await?;
+        Ok((permit, prompt))
+    }
+
+    pub(super) const fn slot_request(&self, work: Work) -> SlotRequest {
+        SlotRequest {
             priority: self.request.priority,
-            work: self.work(backend, &prompt).await,
+            work,
             deadline: self.deadline,
             wait_max: self.wait_max,
             is_unhurried: self.is_unhurried,
-        };
-        let permit = admission.admit(seat, claim).await?;
-        Ok((permit, prompt))
+        }
     }
 
     /// The tokens of the prompt that are not cached, and those that may be generated.
@@ -264,7 +270,7 @@ impl RequestContext {
             .recorder
             .generations_started
             .fetch_add(1, Ordering::Relaxed);
-        let thread = tokio::task::spawn_blocking(move || compute(job, permit));
+        let thread = tokio::task::spawn_blocking(move || generate(job, permit));
         while let Some(made) = makes.recv().await {
             match made {
                 GenerationEvent::Block(block) => {
@@ -388,15 +394,6 @@ impl RequestContext {
             first_token_us,
         }));
     }
-}
-
-/// Runs a generation in its slot; how many tokens it computed. The permit outlives the computation: only then is the slot free.
-fn compute(job: Job, permit: GenerationPermit) -> u64 {
-    let spent = generate(job);
-    spent.map_or(0, |spent| {
-        permit.done(&spent);
-        spent.tokens()
-    })
 }
 
 impl Inner {

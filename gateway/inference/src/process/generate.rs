@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Stopwatch;
 
-use crate::admission::Spent;
+use crate::admission::{GenerationPermit, Spent};
 use crate::backend::{Generation, Prefill};
 use crate::process::answer::{Answer, Finish};
 use crate::process::chain::Chain;
@@ -67,8 +67,8 @@ impl From<ProcessError> for Halt {
     }
 }
 
-/// Runs a generation to its end. For a thread that may block. What it did and took, if it computed anything.
-pub(super) fn generate(mut job: Job) -> Option<Spent> {
+/// Runs a generation to its end, on a thread that may block, and returns how many tokens it computed.
+pub(super) fn generate(mut job: Job, permit: GenerationPermit) -> u64 {
     let mut spent = None;
     let end = match job.run(&mut spent) {
         Ok((answer, first_token_us)) => GenerationEvent::Answer {
@@ -78,9 +78,14 @@ pub(super) fn generate(mut job: Job) -> Option<Spent> {
         Err(Halt::Abandoned) => GenerationEvent::Abandoned,
         Err(Halt::Failed(error)) => GenerationEvent::Failed(error),
     };
+    // The slot is released first, so that a client that has its response finds the slot free.
+    match &spent {
+        Some(spent) => permit.done(spent),
+        None => drop(permit),
+    }
     // Nobody listening means that the node shuts down; there is nobody left to tell.
     let _shutting_down = job.made.blocking_send(end);
-    spent
+    spent.map_or(0, |spent| spent.tokens())
 }
 
 impl Job {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ultrakv_cache::opaque_key;
 
-use crate::admission::{SlotRequest, Spent, Work};
+use crate::admission::{Spent, Work};
 use crate::backend::{Completed, Failure, Servers, UpstreamEvent, UpstreamRequest};
 use crate::process::compute::RequestContext;
 use crate::process::error::ProcessError;
@@ -63,18 +63,13 @@ impl RequestContext {
         servers: &Servers,
         lead: &Lead,
     ) -> Result<Option<(Completed, u64)>, ProcessError> {
-        if self.found_meanwhile(lead).await {
+        if let Some(found) = self.found_meanwhile().await {
+            lead.finish(Ok(found));
             return Ok(None);
         }
         let admission = &self.inner.admission;
         let seat = admission.seat(&self.service)?;
-        let claim = SlotRequest {
-            priority: self.request.priority,
-            work: self.likely_work(),
-            deadline: self.deadline,
-            wait_max: self.wait_max,
-            is_unhurried: self.is_unhurried,
-        };
+        let claim = self.slot_request(self.likely_work());
         let permit = admission.admit(seat, claim).await?;
         let asked_us = elapsed_us(&self.stopwatch);
         let started = &self.inner.recorder.generations_started;
@@ -110,9 +105,14 @@ impl RequestContext {
             UpstreamEvent::Sent => charge.tokens = claim.work.prompt_tokens,
             UpstreamEvent::Unanswered => charge.tokens = 0,
         });
-        let completed = answer
-            .await
-            .map_err(|failure| error_of(failure, relayed.map(|_| lead)))?;
+        let completed = match answer.await {
+            Ok(completed) => completed,
+            Err(failure) => {
+                // Before the client can learn of the failure.
+                drop(permit);
+                return Err(error_of(failure, relayed.map(|_| lead)));
+            }
+        };
         let answer = &completed.answer;
         let computed = answer.prompt_tokens.saturating_sub(answer.reused_tokens);
         // A server that tells none leaves the estimate standing.
