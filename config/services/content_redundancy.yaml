@@ -143,6 +143,8 @@ routes:
       success: true
       data:
         sentiment: "{{ result.label }}"
+        confidence: "{{ result.confidence }}"
+        scores: "{{ result.scores }}"
         model: "{{ result.model }}"
         cache_hit: "{{ result.cache_hit }}"
         reused_tokens: "{{ result.reused_tokens }}"

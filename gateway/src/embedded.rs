@@ -172,6 +172,10 @@ impl Generation for EmbeddedGeneration {
         })
     }
 
+    fn score(&mut self, texts: &[String]) -> Result<Vec<f64>, ProcessError> {
+        self.generation.score(texts).map_err(|error| failed(&error))
+    }
+
     fn take_sealed(&mut self) -> Vec<SealedBlock> {
         let sealed = self.generation.take_sealed().into_iter();
         sealed

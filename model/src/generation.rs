@@ -12,6 +12,8 @@
 
 mod error;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 pub use error::{BeginError, ComputeError, RestoreError};
 
 use crate::decoder::KvBlocks;
@@ -327,6 +329,52 @@ impl Generation {
         })
     }
 
+    /// For each text, the probability that the output continues with it, and not with a longer one of `texts`. Every probability
+    /// is above 0. The generation does not advance.
+    ///
+    /// # Errors
+    /// [`ComputeError::NotReady`] unless the prompt is computed and no token is generated yet, [`ComputeError::Text`] if the
+    /// tokenizer fails.
+    pub fn score(&mut self, texts: &[String]) -> Result<Vec<f64>, ComputeError> {
+        if self.filled < self.tokens.len() {
+            return Err(ComputeError::NotReady);
+        }
+        let encoded = texts
+            .iter()
+            .map(|text| self.engine.shared.text.encode(text, false));
+        let candidates = encoded.collect::<Result<Vec<_>, _>>()?;
+        let sorted: BTreeSet<&[u32]> = candidates.iter().map(Vec::as_slice).collect();
+        let mut scores: BTreeMap<&[u32], f64> = BTreeMap::new();
+        // In reverse order, a candidate comes after those that extend it.
+        for tokens in sorted.into_iter().rev() {
+            let longer = scores.iter().filter(|(other, _)| other.starts_with(tokens));
+            let longer: f64 = longer.map(|(_, score)| *score).sum();
+            let score = self.probability(tokens)? - longer;
+            scores.insert(tokens, score.max(f64::MIN_POSITIVE));
+        }
+        let in_order = candidates
+            .iter()
+            .filter_map(|tokens| scores.get(tokens.as_slice()));
+        Ok(in_order.copied().collect())
+    }
+
+    /// The probability of `tokens` after the prompt. Their keys and values lie beyond `filled`, where nothing reads them later.
+    fn probability(&mut self, tokens: &[u32]) -> Result<f64, ComputeError> {
+        let mut logits = self.logits.clone();
+        if let Some((_, leading)) = tokens.split_last()
+            && !leading.is_empty()
+        {
+            let shared = &self.engine.shared;
+            let (kv, first) = (&mut self.kv, self.filled);
+            let read = shared
+                .pool
+                .install(|| shared.decoder.read(kv, leading, first));
+            logits.extend(self.engine.logits(&read.states)?);
+        }
+        let rows = logits.chunks_exact(self.engine.info().vocab).zip(tokens);
+        Ok(rows.map(|(row, token)| softmax_at(row, *token)).product())
+    }
+
     /// The whole blocks that were computed since the last call, prompt and answer alike.
     ///
     /// A block that decoding filled has the same bytes as one computed as a chunk of a prompt, so it is
@@ -367,4 +415,14 @@ impl Generation {
     pub fn finish(&self) -> Option<Finish> {
         self.finish
     }
+}
+
+/// The probability of one token under these logits.
+fn softmax_at(logits: &[f32], token: u32) -> f64 {
+    let top = logits.iter().copied().fold(f32::MIN, f32::max);
+    let weight = |logit: &f32| f64::from(*logit - top).exp();
+    let own = usize::try_from(token)
+        .ok()
+        .and_then(|index| logits.get(index));
+    own.map_or(0.0, weight) / logits.iter().map(weight).sum::<f64>()
 }

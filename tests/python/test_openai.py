@@ -8,6 +8,7 @@ import urllib.request
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier, Event
+from types import SimpleNamespace
 
 import clientlib
 import openai
@@ -17,6 +18,7 @@ from model_server import USAGE, ModelServer, Reply, chunk, stream, whole
 
 # Longer than the timeout of the test and the grace that a connection gets after it.
 FLOW_SECONDS = 10
+SERVICES = ["bul", "business_agents", "content_redundancy", "export_ia", "gamma_app", "integration_system"]
 CALL = {"id": "call_7", "type": "function", "function": {"name": "forecast", "arguments": '{"city": "Lima"}'}}
 TOOL = {"type": "function", "function": {"name": "forecast", "description": "Weather.", "parameters": {"type": "object", "properties": {}}}}
 
@@ -208,6 +210,26 @@ def test_a_flowing_stream_outlives_the_default_timeout_but_not_the_clients(binar
         assert text_of(chat_of(node)(stream=True)).endswith("x!")
         with pytest.raises(openai.APIError, match="time"):
             list(chat_of(node)(stream=True, extra_headers={"x-request-timeout": "1"}))
+
+
+def test_a_server_that_names_no_label_is_constrained_to_the_labels(binary, server):
+    services = {name: {"port": 0} for name in SERVICES}
+    with start_proxy(binary, server, service_doors={"open": True}, services=services) as node:
+
+        def sentiment(*replies):
+            server.play(*replies)
+            detector = SimpleNamespace(http=node.doors["content_redundancy"])
+            return post(detector, "/ai/sentiment", json.dumps({"content": str(uuid.uuid4())}).encode())
+
+        status, answer = sentiment(stream({"content": "Positive."}))
+        assert (status, answer["data"]["sentiment"], answer["data"]["confidence"], len(server.bodies)) == (200, "positive", None, 1)
+        status, answer = sentiment(stream({"content": "Hard to say."}), whole({"content": '{"label": "negative"}'}))
+        assert (status, answer["data"]["sentiment"]) == (200, "negative")
+        schema = json.loads(server.bodies[1])["response_format"]["json_schema"]["schema"]
+        assert schema["properties"]["label"]["enum"] == ["negative", "neutral", "positive"]
+        for second in (whole({"content": "Hard to say."}), Reply({"error": {"message": "unknown response_format"}}, 400)):
+            status, answer = sentiment(stream({"content": "Hard to say."}), second)
+            assert (status, answer["code"]) == (501, "label_not_recognized")
 
 
 def test_langchain_calls_a_tool(proxy, server):

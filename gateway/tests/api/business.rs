@@ -308,7 +308,7 @@ async fn a_service_whose_actor_dies_takes_nobody_with_it() {
 }
 
 #[tokio::test]
-async fn the_detector_finds_a_copied_passage_and_reports_no_false_label() {
+async fn the_detector_finds_a_copied_passage() {
     let fixture = fixture().await;
     let service = "content_redundancy";
     let source = "Llovió toda la semana en el valle. El camión llegó el miércoles por la mañana. Nadie lo esperaba ya.";
@@ -317,23 +317,36 @@ async fn the_detector_finds_a_copied_passage_and_reports_no_false_label() {
     assert_eq!(found["data"]["is_plagiarized"], true, "{found}");
     assert_eq!(found["data"]["matches"][0]["similarity_score"], 0.0);
     assert_eq!(found["data"]["matches"][1]["similarity_score"], 1.0);
+}
 
-    let (status, refused) = post(
-        &fixture,
-        service,
-        "/ai/sentiment",
-        json!({"content": source}),
-    )
-    .await;
+#[tokio::test]
+async fn a_sentiment_is_the_likeliest_label_and_is_cached_with_its_scores() {
+    let fixture = fixture().await;
+    let text = json!({"content": "The room was cold and nobody came."});
+    let classify = || {
+        post(
+            &fixture,
+            "content_redundancy",
+            "/ai/sentiment",
+            text.clone(),
+        )
+    };
+    let (status, first) = classify().await;
+    assert_eq!(status, 200, "{first}");
+    let data = &first["data"];
+    let scores = ["positive", "negative", "neutral"]
+        .map(|label| data["scores"][label].as_f64().expect("a score"));
+    assert!((scores.iter().sum::<f64>() - 1.0).abs() < 1e-9, "{first}");
+    let label = data["sentiment"].as_str().expect("a label");
+    assert_eq!(data["confidence"], data["scores"][label]);
     assert_eq!(
-        (status, &refused["code"]),
-        (501, &json!("label_not_recognized"))
+        data["confidence"].as_f64(),
+        scores.into_iter().reduce(f64::max)
     );
-    assert!(
-        refused["hint"]
-            .as_str()
-            .is_some_and(|hint| hint.contains("--model"))
-    );
+    assert!(first["warnings"][0].is_string(), "{first}");
+    let is_cached = |answer: &Value| answer["data"]["cache_hit"] == true;
+    in_the_end(|_| classify(), is_cached).await;
+    assert_eq!(classify().await.1["data"]["sentiment"], label);
 }
 
 #[tokio::test]
@@ -356,6 +369,7 @@ async fn only_a_real_model_gets_a_quality_score_and_no_warning() {
         let errand = json!({"capability_name": "campaign_planning", "inputs": {"product": "Tea", "target_audience": "shops"}});
         for (service, path, body) in [
             ("content_redundancy", "/ai/summary", text.clone()),
+            ("content_redundancy", "/ai/sentiment", text.clone()),
             ("content_redundancy", "/ai/entities", text.clone()),
             (
                 "content_redundancy",

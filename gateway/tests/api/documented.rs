@@ -509,7 +509,7 @@ async fn every_route_that_the_original_documents_takes_its_documented_body() {
             let code = answer["code"].as_str().unwrap_or_default();
             let is_served = match status {
                 200..300 => true,
-                501 => NOT_BUILT.contains(&route) || code == "label_not_recognized",
+                501 => NOT_BUILT.contains(&route),
                 _ => UNDERSTOOD.contains(&code),
             };
             if !is_served {

@@ -56,7 +56,7 @@ impl KvGeometry {
     }
 }
 
-/// Blocks of one sequence. Positions at or after those written hold zeros.
+/// Blocks of one sequence. Positions that were never written hold zeros.
 pub(crate) struct KvBlocks {
     geometry: KvGeometry,
     blocks: Vec<Box<[f32]>>,

@@ -310,3 +310,31 @@ fn generations_of_one_engine_run_side_by_side_without_touching_each_other() {
     });
     assert_eq!(together, alone);
 }
+
+#[test]
+fn scores_are_the_models_probabilities_and_leave_the_generation_unchanged() {
+    let engine = Engine::load(&ModelSource::BuiltIn, &EngineOptions::default()).unwrap();
+    let prefilled = |prompt: &str| {
+        let prompt = engine.encode(prompt).unwrap();
+        let mut generation = engine.begin(&prompt, sampled(1)).unwrap();
+        assert!(matches!(generation.score(&[]), Err(ComputeError::NotReady)));
+        while generation.prefill().unwrap() != PrefillStep::Done {}
+        generation
+    };
+    let alone = |prompt: &str, text: &str| prefilled(prompt).score(&[text.to_owned()]).unwrap()[0];
+    let is_close = |left: f64, right: f64| (left / right - 1.0).abs() < 1e-3;
+    let prompt = "It was impossib";
+    let mut scored = prefilled(prompt);
+    let scores = scored.score(&["xq", "le", "l"].map(str::to_owned)).unwrap();
+    assert!(scores[1] > scores[0] && scores[0] > 0.0, "{scores:?}");
+    assert!(is_close(
+        scores[1],
+        alone(prompt, "l") * alone("It was impossibl", "e")
+    ));
+    assert!(is_close(scores[1] + scores[2], alone(prompt, "l")));
+    let mut untouched = prefilled(prompt);
+    for _ in 0..3 {
+        assert_eq!(scored.step().unwrap(), untouched.step().unwrap());
+        assert_eq!(scored.logits(), untouched.logits());
+    }
+}

@@ -49,6 +49,7 @@ mod tests {
             ("The text is **positive**.", Some("positive")),
             ("Es POSITIVO.", Some("positive")),
             ("Negative: the guest will not return", Some("negative")),
+            (r#"{"label":"not_sure"}"#, Some("not_sure")),
             ("Not sure.", Some("not_sure")),
             ("positive or negative", None),
             ("It is not positive.", None),

@@ -96,8 +96,8 @@ const UNBUILT: (&str, &str) = (
 
 /// Why a route with labels fails, in English and Spanish.
 const UNLABELLED: (&str, &str) = (
-    "The model did not answer with one of the labels (`label_not_recognized`); the route needs a model that follows instructions.",
-    "El modelo no respondió con una de las etiquetas (`label_not_recognized`); la ruta necesita un modelo que siga instrucciones.",
+    "The model server did not answer with one of the labels (`label_not_recognized`). The embedded engine always does.",
+    "El servidor de modelos no respondió con una de las etiquetas (`label_not_recognized`). El motor integrado siempre lo hace.",
 );
 
 /// What tells whether the service can work, in English and Spanish.

@@ -154,6 +154,17 @@ pub trait Generation: Send {
     /// [`ProcessError::Model`] when the computation fails.
     fn step(&mut self) -> Result<Step, ProcessError>;
 
+    /// The probability of each text as the prompt's continuation. Called instead of [`Generation::step`].
+    ///
+    /// # Errors
+    /// [`ProcessError::Unsuitable`] if the backend cannot score, [`ProcessError::Model`] when the computation fails.
+    fn score(&mut self, _texts: &[String]) -> Result<Vec<f64>, ProcessError> {
+        Err(ProcessError::Unsuitable {
+            fault: Fault::Prompt,
+            reason: "it cannot score labels".to_owned(),
+        })
+    }
+
     /// Hands over the blocks that were completed since the last call.
     fn take_sealed(&mut self) -> Vec<SealedBlock>;
 

@@ -37,6 +37,12 @@ impl RequestKey {
                     .update(&filters.frequency_penalty.to_le_bytes());
             }
             Extension::Relay(request) => request.hash(hasher.update(&[2])),
+            Extension::Score(texts) => {
+                hasher.update(&[3]);
+                for text in texts {
+                    hasher.update(blake3::hash(text.as_bytes()).as_bytes());
+                }
+            }
         }
         Self(*hasher.finalize().as_bytes())
     }

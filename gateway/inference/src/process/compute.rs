@@ -261,6 +261,7 @@ impl RequestContext {
             generation,
             chain,
             restored,
+            candidates: self.extension.candidates(),
             lead: Arc::clone(lead),
             made,
             blocks_unwanted: blocks_unwanted.clone(),

@@ -1,4 +1,4 @@
-//! What the `OpenAI` routes add to a [`ProcessRequest`](super::ProcessRequest).
+//! What the `OpenAI` routes and classification add to a [`ProcessRequest`](super::ProcessRequest).
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -14,6 +14,18 @@ pub(crate) enum Extension {
     /// The request goes to a model server as it is. The stream's text is then lines of [`Relayed`], and the answer's text is the
     /// whole response as JSON.
     Relay(RawRequest),
+    /// The embedded engine scores these texts instead of generating. The answer's text is their probabilities as JSON.
+    Score(Vec<String>),
+}
+
+impl Extension {
+    /// The texts to score, if any.
+    pub(super) fn candidates(&self) -> Option<Vec<String>> {
+        match self {
+            Self::Score(texts) => Some(texts.clone()),
+            _ => None,
+        }
+    }
 }
 
 /// What a model server sent for a relayed request.

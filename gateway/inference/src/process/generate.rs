@@ -47,6 +47,8 @@ pub(super) struct Job {
     pub(super) generation: Box<dyn Generation>,
     pub(super) chain: Chain,
     pub(super) restored: Vec<CachedBlock>,
+    /// Texts to score instead of generating.
+    pub(super) candidates: Option<Vec<String>>,
     pub(super) lead: Arc<Lead>,
     pub(super) made: mpsc::Sender<GenerationEvent>,
     /// Cancelled when the cache takes no more blocks of this generation.
@@ -114,6 +116,17 @@ impl Job {
         };
         let sent = self.made.blocking_send(prefilled);
         sent.map_err(|_shutting_down| Halt::Abandoned)?;
+        let answer = |text: String, completion_tokens: u32, finish: Finish| Answer {
+            text,
+            prompt_tokens: count(prompt_tokens),
+            completion_tokens,
+            finish,
+            reused_tokens: count(reused_tokens),
+        };
+        if let Some(texts) = self.candidates.take() {
+            let scores = serde_json::Value::from(self.generation.score(&texts)?).to_string();
+            return Ok((answer(scores, 0, Finish::Stop), elapsed_us(&self.stopwatch)));
+        }
         let decoded = self.decode();
         let completion_tokens = self.generation.tokens().len().saturating_sub(prompt_tokens);
         let completion_tokens = count(completion_tokens);
@@ -125,14 +138,7 @@ impl Job {
             ..prompt
         });
         let (text, finish, first_token_us) = decoded?;
-        let answer = Answer {
-            text,
-            prompt_tokens: count(prompt_tokens),
-            completion_tokens,
-            finish,
-            reused_tokens: count(reused_tokens),
-        };
-        Ok((answer, first_token_us))
+        Ok((answer(text, completion_tokens, finish), first_token_us))
     }
 
     fn restore(&mut self) -> Result<usize, Halt> {

@@ -16,6 +16,7 @@ mod answer;
 mod batch;
 mod canonical;
 mod chain;
+mod classify;
 mod compute;
 mod conversation;
 mod error;
@@ -219,7 +220,8 @@ impl Processor {
     }
 
     /// Whether external servers run the model.
-    pub(crate) fn has_servers(&self) -> bool {
+    #[must_use]
+    pub fn has_servers(&self) -> bool {
         matches!(self.inner.model, Model::Servers(_))
     }
 

@@ -3,9 +3,6 @@
 //! The service's `system` text precedes the route's `prompt`, so that different requests share the K/V blocks of their common
 //! prefix. As with `process`, every response is cached for the service.
 
-use std::collections::BTreeMap;
-
-use axum::http::StatusCode;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
@@ -18,13 +15,13 @@ use ultrakv_gateway_inference::process::{
     CacheUse, Door, KeepHints, Priority, ProcessEvent, ProcessOutcome, ProcessRequest,
     ProcessStream, Processor, Sampling, ms, seconds,
 };
-use ultrakv_services::analysis::named_label;
 
+use super::label::{Choice, Labels, classify};
 use super::{Action, ActionSignature, Call, Piece, Reply};
 use crate::placeholder;
 
 /// What the caller is told is wrong when the model cannot take the prompt.
-const PROMPT: &str = "prompt";
+pub(super) const PROMPT: &str = "prompt";
 
 /// The action.
 pub(super) struct Generate;
@@ -44,13 +41,12 @@ struct Parameters {
     stream: Option<bool>,
     /// The labels of which the answer must name one, each with its other spellings.
     #[serde(default)]
-    labels: BTreeMap<String, Vec<String>>,
+    labels: Labels,
 }
 
 /// Turns what the model wrote into the action's result.
 struct ResultBuilder {
     model: String,
-    labels: BTreeMap<String, Vec<String>>,
     placeholder: Option<&'static str>,
 }
 
@@ -83,6 +79,8 @@ impl Action for Generate {
                 "computed_tokens",
                 "finish_reason",
                 "label",
+                "confidence",
+                "scores",
                 "warnings",
             ],
         }
@@ -98,11 +96,20 @@ impl Action for Generate {
             let mut parameters: Parameters = call.parameters()?;
             let builder = ResultBuilder {
                 model: processor.model().name.clone(),
-                labels: std::mem::take(&mut parameters.labels),
                 placeholder: placeholder::warning(&call.state.settings, call.tongue),
             };
             let in_pieces = call.events.are_sent(parameters.stream);
+            let labels = std::mem::take(&mut parameters.labels);
             let request = request(&call, parameters, processor)?;
+            if !labels.is_empty() {
+                let (outcome, choice) = classify(&call, request, &labels).await?;
+                let result = builder.result(&outcome, Some(&choice));
+                if !in_pieces {
+                    return Ok(Reply::Data(result));
+                }
+                let pieces = [Ok(Piece::Text(choice.label)), Ok(Piece::Result(result))];
+                return Ok(Reply::Pieces(futures::stream::iter(pieces).boxed()));
+            }
             if in_pieces {
                 let stream = processor.open(&call.caller, request, call.deadline).await;
                 let mut stream = stream.map_err(|error| error.problem(PROMPT))?;
@@ -111,7 +118,7 @@ impl Action for Generate {
             }
             let outcome = processor.run(&call.caller, request, call.deadline).await;
             let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
-            builder.result(&outcome).map(Reply::Data)
+            Ok(Reply::Data(builder.result(&outcome, None)))
         }
         .boxed()
     }
@@ -174,7 +181,7 @@ fn pieces(
     let next = |(mut stream, builder): (ProcessStream, ResultBuilder)| async move {
         let piece = match stream.next().await {
             Ok(ProcessEvent::Delta(text)) => Ok(Piece::Text(text)),
-            Ok(ProcessEvent::Done(outcome)) => builder.result(&outcome).map(Piece::Result),
+            Ok(ProcessEvent::Done(outcome)) => Ok(Piece::Result(builder.result(&outcome, None))),
             Err(error) => Err(error.problem(PROMPT)),
         };
         Some((piece, (stream, builder)))
@@ -185,12 +192,16 @@ fn pieces(
 
 impl ResultBuilder {
     /// What the profile makes the answer of.
-    fn result(&self, outcome: &ProcessOutcome) -> Result<Value, Problem> {
+    fn result(&self, outcome: &ProcessOutcome, choice: Option<&Choice>) -> Value {
         let answer = &outcome.answer;
-        Ok(json!({
-                "text": answer.text,
-                "label": self.label(&answer.text)?,
-                "warnings": self.placeholder.as_slice(),
+        let label = choice.map(|choice| &choice.label);
+        let scores = choice.and_then(|choice| choice.scores.as_ref());
+        json!({
+            "text": label.unwrap_or(&answer.text),
+            "label": label,
+            "confidence": scores.zip(label).and_then(|(scores, label)| scores.get(label)),
+            "scores": scores,
+            "warnings": self.placeholder.as_slice(),
             "cache_hit": outcome.cache == CacheUse::Response,
             "cache": outcome.cache.name(),
             "coalesced": outcome.coalesced,
@@ -202,19 +213,6 @@ impl ResultBuilder {
             "reused_tokens": outcome.reused_tokens,
             "computed_tokens": outcome.computed_tokens,
             "finish_reason": answer.finish.name(),
-        }))
-    }
-
-    /// The label that the text names; none if the route has no labels.
-    fn label(&self, text: &str) -> Result<Option<&str>, Problem> {
-        if self.labels.is_empty() {
-            return Ok(None);
-        }
-        named_label(text, &self.labels).map(Some).ok_or_else(|| {
-            let labels = Vec::from_iter(self.labels.keys().map(String::as_str)).join(", ");
-            let detail = format!("the model did not answer with one of the labels {labels}");
-            Problem::new(StatusCode::NOT_IMPLEMENTED, "label_not_recognized", detail)
-                .hint("start the node with a model that follows instructions (`--model`), or set `model.servers`")
         })
     }
 }

@@ -10,6 +10,7 @@ mod document;
 mod export;
 mod forward;
 mod generate;
+mod label;
 mod render;
 mod reply;
 mod stats;

@@ -50,6 +50,26 @@ impl RawRequest {
         }
     }
 
+    /// The request for a prompt whose response must be `{"label": …}` with one of `labels`. It is not streamed.
+    pub(crate) fn for_label(
+        model: &str,
+        prompt: &Prompt,
+        sampling: &Sampling,
+        labels: &[&str],
+    ) -> Self {
+        let schema = json!({
+            "type": "object", "properties": {"label": {"type": "string", "enum": labels}},
+            "required": ["label"], "additionalProperties": false,
+        });
+        let format = json!({"type": "json_schema", "json_schema": {"name": "label", "strict": true, "schema": schema}});
+        let mut request = Self::of(model, prompt, sampling);
+        request.fields.remove("stream");
+        if let Ok(format) = to_raw_value(&format) {
+            request.fields.insert("response_format".to_owned(), format);
+        }
+        request
+    }
+
     /// A field, if it is present and has this type. The server judges the others.
     pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         serde_json::from_str(self.fields.get(name)?.get()).ok()

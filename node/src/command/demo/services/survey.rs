@@ -12,8 +12,6 @@ use crate::exit::Failure;
 
 /// The code of what is documented and not built.
 const NOT_BUILT: &str = "not_built";
-/// The code of a classification that the model cannot do; the built-in one can do none.
-const NO_LABEL: &str = "label_not_recognized";
 /// The code of what has ended before it could be paused or go on, and how often it is begun again.
 const OVER: &str = "task_over";
 const BEGUN_MAX: usize = 20;
@@ -34,7 +32,7 @@ pub(super) struct Call {
     /// Whether it answered that it is not built yet.
     pub(super) not_built: bool,
     pub(super) milliseconds: f64,
-    /// What it answered where that is neither a documented success, "not built yet" nor a missing label.
+    /// What it answered where that is neither a documented success nor "not built yet".
     pub(super) amiss: Option<String>,
 }
 
@@ -73,8 +71,7 @@ impl Call {
     fn new(route: &Route, (door, node): (&str, &str), answer: &Answer) -> Self {
         let status = answer.status;
         let not_built = status == StatusCode::NOT_IMPLEMENTED && answer.code() == Some(NOT_BUILT);
-        let is_expected = status.is_success() || answer.code() == Some(NO_LABEL);
-        let is_right = not_built || (is_expected && route.documents(status));
+        let is_right = not_built || (status.is_success() && route.documents(status));
         let detail = answer.body.get("detail").and_then(Value::as_str);
         let amiss = format!(
             "{} {} of {door} returned {status}: {}",
