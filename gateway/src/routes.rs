@@ -2,6 +2,7 @@
 //!
 //! Every module of routes offers an `OpenApiRouter`, so that a route cannot exist without its documentation.
 
+mod index;
 mod login;
 
 use std::sync::Arc;
@@ -45,6 +46,7 @@ impl Routes {
                 .merge(webhook::admin::router().with_state(self.business.clone()))
         } else {
             openapi::described(listener)
+                .merge(index::router())
                 .merge(process::router())
                 .merge(openai::router())
                 .merge(cache::router())

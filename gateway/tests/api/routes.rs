@@ -198,6 +198,22 @@ fn no_two_types_share_a_schema() {
 }
 
 #[tokio::test]
+async fn the_index_is_public_and_its_links_are_served() {
+    let fixture = Fixture::open(settings()).await;
+    let (status, index) = json(fixture.http(Method::GET, "/")).await;
+    assert_eq!(status, 200, "{index}");
+    assert_eq!(index["version"], env!("CARGO_PKG_VERSION"));
+    for link in ["docs", "openapi", "health", "models", "stats"] {
+        let path = index[link].as_str().expect("a path");
+        let answer = send(fixture.http(Method::GET, path)).await;
+        assert_ne!(answer.status(), 404, "{path}");
+    }
+    let (_, document) = json(fixture.http(Method::GET, "/openapi.json")).await;
+    let security = document["paths"]["/"]["get"]["security"].as_array();
+    assert!(security.is_some_and(Vec::is_empty));
+}
+
+#[tokio::test]
 async fn the_page_needs_nothing_from_elsewhere() {
     let fixture = Fixture::open(settings()).await;
     let page = send(fixture.http(Method::GET, "/docs/")).await;
