@@ -280,14 +280,20 @@ fn a_bare_404_does_not_spoil_the_cache() {
 }
 
 #[test]
-fn a_required_file_is_fetched_despite_a_cached_absence() {
+fn a_file_is_fetched_despite_an_unconfirmed_absence() {
     let desk = Desk::new("mistral");
     let marks = desk.cache().join(".no_exist").join(COMMIT);
     fs::create_dir_all(&marks).expect("a folder");
-    for file in [WEIGHTS, "model.safetensors.index.json", "tokenizer.json"] {
+    for file in [
+        WEIGHTS,
+        "model.safetensors.index.json",
+        "tokenizer.json",
+        "chat_template.jinja",
+    ] {
         fs::write(marks.join(file), "").expect("written");
     }
-    assert!(desk.pulled().join(WEIGHTS).exists());
+    let folder = desk.pulled();
+    assert!(folder.join(WEIGHTS).exists() && folder.join("chat_template.jinja").exists());
 }
 
 #[test]

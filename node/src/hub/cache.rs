@@ -4,7 +4,7 @@
 //! models--ORG--NAME/refs/REVISION            the commit of a branch or tag
 //!                   snapshots/COMMIT/FILE    a link to the file's blob at that commit
 //!                   blobs/ETAG               the complete file; ETAG.incomplete during the download
-//!                   .no_exist/COMMIT/FILE    empty marker: the model has no such file
+//!                   .no_exist/COMMIT/FILE    marker: the model has no such file
 //! .locks/models--ORG--NAME/ETAG.lock         held by the process that downloads the blob
 //! ```
 
@@ -16,6 +16,10 @@ use std::path::{Path, PathBuf};
 use super::error::HubError;
 use super::name::{ModelName, is_commit};
 use super::watch::Watch;
+
+/// The content of a marker for an absence that the hub confirmed. An empty marker is not trusted, because the first release wrote
+/// one on any 404. `huggingface_hub` only checks that a marker exists.
+const CONFIRMED: &str = "confirmed\n";
 
 /// The places of one model.
 pub(super) struct ModelCache {
@@ -76,13 +80,13 @@ impl ModelCache {
 
     /// Whether the hub said before that there is no such file.
     pub(super) fn lacks(&self, commit: &str, file: &str) -> bool {
-        self.no_file(commit, file).exists()
+        fs::read_to_string(self.no_file(commit, file)).is_ok_and(|marker| marker == CONFIRMED)
     }
 
     /// Keeps in mind that there is none, where the cache can be written.
     pub(super) fn mark_lacking(&self, commit: &str, file: &str) {
         let place = self.no_file(commit, file);
-        let _ = make_parent(&place).and_then(|()| fs::write(&place, ""));
+        let _ = make_parent(&place).and_then(|()| fs::write(&place, CONFIRMED));
     }
 
     fn no_file(&self, commit: &str, file: &str) -> PathBuf {
@@ -170,7 +174,10 @@ mod tests {
         let read = |path: &str| fs::read_to_string(model.join(path)).expect("a file");
         assert_eq!(read("refs/v1"), COMMIT);
         assert_eq!(read(&format!("snapshots/{COMMIT}/config.json")), "{");
-        assert_eq!(read(&format!(".no_exist/{COMMIT}/chat_template.jinja")), "");
+        assert_eq!(
+            read(&format!(".no_exist/{COMMIT}/chat_template.jinja")),
+            CONFIRMED
+        );
         assert_eq!(fs::read_dir(model.join("refs")).expect("refs").count(), 1);
         assert_eq!(cache.commit("v1").as_deref(), Some(COMMIT));
         assert!(cache.has(COMMIT, "config.json") && cache.lacks(COMMIT, "chat_template.jinja"));
