@@ -38,6 +38,8 @@ const REPEAT_MS_MAX: u64 = 2_000;
 const IDLE_MAX: usize = 32;
 /// More than any token has.
 const TOKEN_BYTES_MAX: usize = 8_192;
+/// The largest token file that is read.
+const TOKEN_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A server that may be called. Cheap to clone; clones share its connections, its places and its circuit.
 #[derive(Clone, Debug)]
@@ -615,7 +617,8 @@ fn places(calls_max: u32) -> usize {
 
 /// The header that shows the token of a file.
 fn token(path: &Path) -> Result<HeaderValue, String> {
-    let text = ultrakv_config::text::read(path, 1 << 20).map_err(|error| error.to_string())?;
+    let text = ultrakv_config::text::read(path, TOKEN_FILE_BYTES_MAX)
+        .map_err(|error| error.to_string())?;
     let token = text.trim();
     let plain = !token.is_empty()
         && token.len() <= TOKEN_BYTES_MAX
