@@ -90,6 +90,27 @@ async fn the_detector_answers_in_its_envelope_and_remembers() {
 }
 
 #[tokio::test]
+async fn the_schema_has_the_minimum_length_that_an_analysis_demands() {
+    let fixture = fixture().await;
+    let (_, document) = get(&fixture, "content_redundancy", "/openapi.json").await;
+    for (path, field, minimum) in [
+        ("/analyze", "content", 10),
+        ("/similarity", "text1", 10),
+        ("/similarity", "text2", 10),
+        ("/quality", "content", 10),
+        ("/ai/language", "content", 10),
+        ("/ai/comprehensive", "content", 10),
+        ("/ai/plagiarism", "reference_texts/items", 10),
+        ("/ai/summary", "content", 1),
+    ] {
+        let body = &document["paths"][format!("/api/v1{path}")]["post"]["requestBody"];
+        let schema = &body["content"]["application/json"]["schema"];
+        let declared = schema.pointer(&format!("/properties/{field}/minLength"));
+        assert_eq!(declared, Some(&json!(minimum)), "{path} {field}");
+    }
+}
+
+#[tokio::test]
 async fn a_batch_does_its_jobs_and_is_found_again() {
     let fixture = fixture().await;
     let service = "content_redundancy";

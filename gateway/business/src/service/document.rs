@@ -5,7 +5,7 @@ use ultrakv_config::{Field, FieldKind, Fields, Route, Words};
 use ultrakv_gateway_core::openapi::WAITS;
 use ultrakv_gateway_core::problem::PROBLEM_JSON;
 use ultrakv_gateway_inference::api::request_head::EVENT_STREAM;
-use ultrakv_services::analysis::Tongue;
+use ultrakv_services::analysis::{TEXT_CHARACTERS_MIN, Tongue};
 use ultrakv_services::export::Format;
 
 use super::action::ReplyKind;
@@ -193,11 +193,34 @@ fn operation(served: &Endpoint, tongue: Tongue) -> Value {
     });
     if let (Some(fields), Some(operation)) = (&route.body, operation.as_object_mut()) {
         let required = fields.values().any(|field| field.required);
-        let content = json!({"application/json": {"schema": object(fields, tongue)}});
+        let mut schema = object(fields, tongue);
+        add_analysis_minimum(&mut schema, route);
+        let content = json!({"application/json": {"schema": schema}});
         let body = json!({"required": required, "content": content});
         operation.insert("requestBody".to_owned(), body);
     }
     operation
+}
+
+/// Raises `minLength` of the body fields that a text analysis reads to the analysis's own minimum. The analysis enforces it, not
+/// the field, so that a short text fails with `text_too_short`.
+fn add_analysis_minimum(schema: &mut Value, route: &Route) {
+    if !["analyze", "similarity", "compare", "quality"].contains(&route.action.as_str()) {
+        return;
+    }
+    let minimum = u64::try_from(TEXT_CHARACTERS_MIN).ok();
+    for (parameter, suffix) in [("text", ""), ("other", ""), ("others", "/items")] {
+        let template = route.with.get(parameter).and_then(Value::as_str);
+        let name =
+            template.and_then(|text| text.trim_matches(['{', '}', ' ']).strip_prefix("request."));
+        if let Some(name) = name
+            && let Some(Value::Object(field)) =
+                schema.pointer_mut(&format!("/properties/{name}{suffix}"))
+        {
+            let declared = field.get("minLength").and_then(Value::as_u64);
+            field.insert("minLength".to_owned(), json!(declared.max(minimum)));
+        }
+    }
 }
 
 /// Everything that a route may answer with, by status.
