@@ -46,7 +46,7 @@ routes:
         enum: [pdf, pptx, html, docx, markdown, json, png, jpg]
         notBuilt: [pptx, png, jpg]
         default: html
-        description: {en: "Validated but otherwise unused: `export_urls` lists every format.", es: "Se valida pero no se usa: `export_urls` incluye todos los formatos."}
+        description: {en: "The format of the file at `download_url`.", es: "El formato del archivo de `download_url`."}
       include_images: {type: boolean, default: false}
       include_charts: {type: boolean, default: false}
       language: {maxLength: 35, default: ""}
@@ -114,6 +114,7 @@ routes:
       quality_score: "{{ none if result.warnings else (quality(result.text, language) or {'quality_score': 0}).quality_score }}"
       suggestions: "{{ [] if result.warnings else (quality(result.text, language) or {'suggestions': []}).suggestions }}"
       warnings: "{{ result.warnings }}"
+      download_url: "/api/v1/content/file/{{ id }}/{{ request.output_format }}"
       export_urls:
         pdf: "/api/v1/content/file/{{ id }}/pdf"
         html: "/api/v1/content/file/{{ id }}/html"

@@ -183,6 +183,16 @@ async fn gamma_writes_keeps_and_exports() {
     let id = first["content_id"].as_str().expect("an id");
     let (status, told) = get(&fixture, service, &format!("/content/suggestions/{id}")).await;
     assert!(status == 200 && told["suggestions"].is_array(), "{told}");
+    assert_eq!(first["download_url"], first["export_urls"]["html"]);
+    let as_pdf =
+        json!({"content_type": "email", "topic": "Tea", "length": "short", "output_format": "pdf"});
+    let (_, as_pdf) = post(&fixture, service, generate, as_pdf).await;
+    assert!(
+        as_pdf["download_url"]
+            .as_str()
+            .is_some_and(|url| url.ends_with("/pdf")),
+        "{as_pdf}"
+    );
     let file = first["export_urls"]["html"].as_str().expect("a path");
     let file = send(fixture.service(service, Method::GET, file)).await;
     assert_eq!(file.status(), 200);
