@@ -375,9 +375,7 @@ async fn a_sentiment_is_the_likeliest_label_and_is_cached_with_its_scores() {
         scores.into_iter().reduce(f64::max)
     );
     assert!(first["warnings"][0].is_string(), "{first}");
-    let is_cached = |answer: &Value| answer["data"]["cache_hit"] == true;
-    in_the_end(|_| classify(), is_cached).await;
-    assert_eq!(classify().await.1["data"]["sentiment"], label);
+    assert_eq!(remembered(classify).await["data"]["sentiment"], label);
 }
 
 #[tokio::test]
