@@ -31,8 +31,8 @@ class CacheStrategy(str, Enum):
 class KVCacheConfig:
     """Settings of a node's cache. What is ``None`` is left to the node.
 
-    A running node has its settings already: :meth:`save` writes these to a file that ``ultrakv start --config`` reads, and
-    ``UltraAdaptiveKVCacheEngine.validate_configuration`` says where the node differs.
+    ``UltraAdaptiveKVCacheEngine`` applies what it can to a running node and warns of the rest. :meth:`save` writes all of them to
+    a file that ``ultrakv start --config`` reads.
 
     Raises:
         ValueError: When ``cache_strategy`` names no strategy.

@@ -10,9 +10,11 @@ import ssl
 import urllib.error
 import urllib.parse
 import urllib.request
+import warnings as _warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn, TypedDict
 
+from . import _settings
 from .config import KVCacheConfig
 from .errors import EngineError, EngineUnreachableError, NotBuiltError
 
@@ -81,15 +83,20 @@ class UltraAdaptiveKVCacheEngine:
     """A client of one node; any node of a cluster answers for all. May be shared by threads.
 
     Args:
-        config: What is wanted of the cache, for :meth:`validate_configuration`. It changes no running node.
+        config: What is wanted of the cache. ``enabled=False`` applies to this client's requests. For each other field that is not
+            in effect on the node, the first request raises a ``UserWarning`` and :meth:`validate_configuration` has a warning.
         url: The node's main door. Without it ``ULTRAKV_URL`` counts, and else ``http://127.0.0.1:7800``.
         token: Sent as ``Authorization: Bearer``; needed wherever the node asks for one.
         service: For which service the requests are; the token's own without it, or ``default``.
         timeout: Seconds that the node may be silent.
         context: Whom to believe at an ``https://`` door; this machine's authorities without it.
+        admin_url: The node's admin listener. If given, ``config`` is applied at once as far as a running node allows: the budget
+            to this node until it restarts, and the strategy with its options to the service on every node, permanently.
+        admin_token: The token for ``admin_url``.
 
     Raises:
         ValueError: When ``url`` is not an HTTP address.
+        EngineError: When ``config`` cannot be applied through ``admin_url``.
     """
 
     def __init__(
@@ -101,6 +108,8 @@ class UltraAdaptiveKVCacheEngine:
         service: str | None = None,
         timeout: float = 120.0,
         context: ssl.SSLContext | None = None,
+        admin_url: str | None = None,
+        admin_token: str | None = None,
     ) -> None:
         self.config = config or KVCacheConfig()
         self.url = (url or os.environ.get("ULTRAKV_URL") or "http://127.0.0.1:7800").rstrip("/")
@@ -116,6 +125,12 @@ class UltraAdaptiveKVCacheEngine:
         # No proxies: a node on this machine must not be asked through one.
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context), _StayHere())
+        self._is_compared = config is None
+        self._is_applied = admin_url is not None
+        if admin_url is not None:
+            admin = UltraAdaptiveKVCacheEngine(url=admin_url, token=admin_token, timeout=timeout, context=context)
+            actual = _settings.in_effect(self.get_stats())
+            _settings.apply(self.config.settings(), actual, lambda path, body: admin._ask("PUT", path, body))
 
     async def process_request(self, request: Mapping[str, Any]) -> ProcessAnswer:
         """Continues a text, reusing whatever the cache has of it. As :meth:`process_request_sync`, without blocking."""
@@ -133,7 +148,8 @@ class UltraAdaptiveKVCacheEngine:
             EngineError: When the node refuses, such as with ``field_invalid``, ``context_length_exceeded`` or ``busy``.
             EngineUnreachableError: When no answer came.
         """
-        return self._ask("POST", f"{_API}/process", dict(request))
+        self._warn_of_differences()
+        return self._ask("POST", f"{_API}/process", self._configured(request))
 
     async def process_batch(self, requests: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
         """Continues 1 to 100 texts; equal ones are computed once.
@@ -146,7 +162,8 @@ class UltraAdaptiveKVCacheEngine:
             EngineError: When the batch as a whole is refused.
             EngineUnreachableError: When no answer came.
         """
-        body = {"requests": [dict(request) for request in requests]}
+        await asyncio.to_thread(self._warn_of_differences)
+        body = {"requests": [self._configured(request) for request in requests]}
         answer = await asyncio.to_thread(self._ask, "POST", f"{_API}/process/batch", body)
         return answer["results"]
 
@@ -198,15 +215,7 @@ class UltraAdaptiveKVCacheEngine:
         except EngineError as error:
             issues.append(str(error))
         else:
-            has = {
-                "max_tokens": stats["cache"]["tokens_max"],
-                "max_memory_mb": stats["memory"]["limit_bytes"] >> 20,
-            }
-            for name, value in has.items():
-                wanted = getattr(self.config, name)
-                if wanted is not None and wanted != value:
-                    has_it = "not set" if value is None else value
-                    warnings.append(f"{name} is {has_it} on the node, not {wanted}: a node is told when it starts")
+            warnings += self._differences(stats)
         return {
             "valid": not issues,
             "is_valid": not issues,
@@ -232,6 +241,26 @@ class UltraAdaptiveKVCacheEngine:
         """
         self._not_built(f"nothing was read from {os.fspath(path)}")
 
+    def _configured(self, request: Mapping[str, Any]) -> dict[str, Any]:
+        return dict(request) if self.config.enabled else _settings.uncached(request)
+
+    def _differences(self, stats: Mapping[str, Any]) -> list[str]:
+        return _settings.differences(self.config.settings(), _settings.in_effect(stats), is_applied=self._is_applied)
+
+    def _warn_of_differences(self) -> None:
+        """Warns, once, of the fields of ``config`` that are not in effect."""
+        if self._is_compared:
+            return
+        try:
+            messages = self._differences(self.get_stats())
+        except EngineUnreachableError:
+            raise
+        except EngineError as error:
+            messages = [f"config could not be compared with the node's settings: {error}"]
+        self._is_compared = True
+        for message in messages:
+            _warnings.warn(message, stacklevel=3)
+
     @staticmethod
     def _not_built(what: str) -> NoReturn:
         raise NotBuiltError(
@@ -242,6 +271,8 @@ class UltraAdaptiveKVCacheEngine:
     def _ask(self, method: str, path: str, body: object = None, *, unwell: int | None = None) -> Any:
         """The parsed answer; of failures only that with the status ``unwell``."""
         headers, data = dict(self._headers), None
+        if not self.config.enabled:
+            headers["cache-control"] = "no-store"
         if body is not None:
             headers["content-type"] = "application/json"
             data = json.dumps(body).encode()

@@ -4,6 +4,7 @@
 //! Clearing affects only the caller's service.
 
 mod answer;
+mod settings;
 
 use axum::Json;
 use axum::extract::State;
@@ -17,6 +18,7 @@ use utoipa_axum::routes;
 
 pub(crate) use self::answer::{CheckAnswer, word};
 use self::answer::{ClearAnswer, HealthAnswer, ShortHealth, StatsAnswer};
+use self::settings::SettingsAnswer;
 use crate::admin::self_test;
 use crate::state::AppState;
 
@@ -53,7 +55,8 @@ async fn stats(
         ));
     }
     let service = state.processor.services().stats(&caller.service).await;
-    Ok(Json(StatsAnswer::from(&figures).of(service)))
+    let settings = SettingsAnswer::of(&state, &caller.service);
+    Ok(Json(StatsAnswer::new(&figures, service, settings)))
 }
 
 /// Clears the caller's cache.

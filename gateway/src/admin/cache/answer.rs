@@ -9,6 +9,8 @@ use ultrakv_gateway_inference::service_actor::ServiceStats;
 use ultrakv_gateway_inference::stats::{Figures, ratio};
 use utoipa::ToSchema;
 
+use super::settings::SettingsAnswer;
+
 /// The node's statistics since it started.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct StatsAnswer {
@@ -36,6 +38,8 @@ pub(super) struct StatsAnswer {
     uptime_seconds: f64,
     /// The calling service's statistics since its actor started; null if the actor does not respond.
     service: Option<ServiceStats>,
+    /// The cache settings in effect for the calling service.
+    settings: SettingsAnswer,
     /// Inference statistics.
     process: ProcessFigures,
     /// Blocks and entries in detail.
@@ -210,8 +214,12 @@ pub(crate) const fn word(healthy: bool) -> &'static str {
     if healthy { "healthy" } else { "unhealthy" }
 }
 
-impl From<&Figures> for StatsAnswer {
-    fn from(figures: &Figures) -> Self {
+impl StatsAnswer {
+    pub(super) fn new(
+        figures: &Figures,
+        service: Option<ServiceStats>,
+        settings: SettingsAnswer,
+    ) -> Self {
         let process = &figures.process;
         Self {
             hit_rate: process.hit_rate,
@@ -225,7 +233,8 @@ impl From<&Figures> for StatsAnswer {
             p99_latency_ms: process.latency.p99_ms,
             throughput_rps: process.throughput_rps,
             uptime_seconds: figures.uptime_seconds,
-            service: None,
+            service,
+            settings,
             process: ProcessFigures {
                 prefix_hits: process.prefix_hits,
                 coalesced_requests: process.coalesced_requests,
@@ -243,13 +252,6 @@ impl From<&Figures> for StatsAnswer {
             cache: CacheAnswer::from(figures),
             memory: MemoryAnswer::from(figures),
         }
-    }
-}
-
-impl StatsAnswer {
-    /// The same with the calling service's own part.
-    pub(super) fn of(self, service: Option<ServiceStats>) -> Self {
-        Self { service, ..self }
     }
 }
 

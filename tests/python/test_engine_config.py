@@ -1,0 +1,53 @@
+"""Every field of `KVCacheConfig` is applied, or reported as not in effect."""
+
+import asyncio
+import uuid
+import warnings
+
+import clientlib
+import pytest
+from ultra_adaptive_kv_cache_engine import CacheStrategy, EngineError, KVCacheConfig, UltraAdaptiveKVCacheEngine
+
+
+def engine_of(node, config=None, **options):
+    return UltraAdaptiveKVCacheEngine(config, url=clientlib.url(node), **options)
+
+
+def new_request():
+    return {"text": f"{uuid.uuid4()} " * 4, "max_length": 2}
+
+
+def test_a_disabled_cache_is_neither_written_nor_read(node):
+    disabled, enabled, request = engine_of(node, KVCacheConfig(enabled=False)), engine_of(node), new_request()
+    assert [disabled.process_request_sync(request)["cache_hit"] for _ in range(2)] == [False, False]
+    assert not enabled.process_request_sync(request)["cache_hit"]
+    assert not disabled.process_request_sync(request)["cache_hit"]
+    assert not asyncio.run(disabled.process_batch([request]))[0]["answer"]["cache_hit"]
+
+
+def test_fields_that_are_not_in_effect_are_reported_once_with_their_setting(node):
+    engine = engine_of(node, KVCacheConfig(cache_strategy=CacheStrategy.LRU, use_compression=True, use_quantization=False))
+    reported = engine.validate_configuration()["warnings"]
+    assert len(reported) == 2
+    assert reported[0].startswith("cache_strategy is adaptive on the node, not lru: set cache.strategy")
+    assert reported[1].startswith("use_compression is False on the node, not True: set cache.compress")
+    with warnings.catch_warnings(record=True) as raised:
+        warnings.simplefilter("always", UserWarning)
+        for _ in range(2):
+            engine.process_request_sync(new_request())
+    assert [str(it.message) for it in raised if it.category is UserWarning] == reported
+
+
+def test_a_node_that_was_started_with_the_config_does_not_differ(binary):
+    config = KVCacheConfig(max_tokens=4099, max_memory_mb=257, block_size=32, use_quantization=True, quantization_bits=8, prefetch_size=4)
+    with clientlib.start_node(binary, {"kv_cache": config.settings()}) as node:
+        assert engine_of(node, config).validate_configuration()["warnings"] == []
+
+
+def test_the_admin_listener_applies_all_that_can_change_at_run_time(own_node):
+    admin_url = f"http://{own_node.admin}"
+    config = KVCacheConfig(cache_strategy="lru", use_compression=True, max_tokens=4096, max_memory_mb=100, block_size=1024)
+    (warning,) = engine_of(own_node, config, admin_url=admin_url).validate_configuration()["warnings"]
+    assert warning.startswith("block_size is ") and warning.endswith("set cache.block_tokens and restart the node")
+    with pytest.raises(EngineError, match="strategy_option_invalid"):
+        engine_of(own_node, KVCacheConfig(quantization_bits=3), admin_url=admin_url)
