@@ -258,6 +258,8 @@ impl Guard {
             address: address.0,
         };
         if self.access.is_open() || !signature::is_one(&parts.headers) {
+            let token = credential::token(asked.headers).ok().flatten();
+            self.access.await_key(token).await;
             let caller = self.access.caller(self.door, asked)?;
             parts.extensions.insert(caller);
             return Ok(body);

@@ -45,6 +45,11 @@ pub struct Admitted {
 }
 
 impl Gate {
+    /// Waits briefly for the issuer's keys, if the credential is a JWT whose key this node has not fetched yet.
+    pub async fn await_key(&self, credential: &Credential) {
+        self.access.await_key(credential.token.as_deref()).await;
+    }
+
     /// The caller behind a credential, if it may do this now. Refusals are audited under `operation`.
     ///
     /// # Errors

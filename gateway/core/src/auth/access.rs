@@ -197,6 +197,17 @@ impl Access {
         &self.services
     }
 
+    /// Waits briefly for the issuer's keys, if the token is a JWT whose key this node has not fetched yet.
+    pub(crate) async fn await_key(&self, token: Option<&str>) {
+        let verifier = self.proofs().and_then(|proofs| proofs.jwt.as_ref());
+        if let (Some(verifier), Some(token)) = (verifier, token)
+            && jwt::is_one(token)
+            && !session::is_one(token)
+        {
+            verifier.await_key(token).await;
+        }
+    }
+
     /// The caller that a request proves.
     ///
     /// # Errors

@@ -21,8 +21,8 @@ use super::credential::unauthorized;
 use super::scope::{Scopes, Word};
 use crate::problem::Problem;
 
-use self::keys::Key;
 pub use self::keys::KeysError;
+use self::keys::{Key, KeySet};
 use self::source::Source;
 
 /// How far the clocks of two houses may differ, in seconds.
@@ -40,8 +40,8 @@ pub(crate) struct Jwt {
     source: Source,
     issuer: String,
     audience: String,
-    /// Where the words are, from the outermost object inwards.
-    claim: Vec<String>,
+    /// The name or dotted path of the claim that lists the scopes.
+    claim: String,
     /// What words of the other house mean here.
     meanings: BTreeMap<String, Vec<Word>>,
 }
@@ -81,7 +81,7 @@ impl Jwt {
             source: Source::new(keys)?,
             issuer: issuer.clone(),
             audience: audience.clone(),
-            claim: claim.split('.').map(str::to_owned).collect(),
+            claim: claim.to_owned(),
             meanings: meanings(settings.jwt_scopes.as_deref().unwrap_or_default())?,
         }))
     }
@@ -89,6 +89,14 @@ impl Jwt {
     /// Keeps the keys as they are where they come from.
     pub(crate) fn follow(&self, stop: CancellationToken) {
         self.source.follow(stop);
+    }
+
+    /// Waits briefly for a fetch of the issuer's keys, if the token names a key that is not among them.
+    pub(super) async fn await_key(&self, token: &str) {
+        if let Some(header) = header(token) {
+            let has_key = |keys: &KeySet| keys.fitting(&header).next().is_some();
+            self.source.refresh_unless(has_key).await;
+        }
     }
 
     /// Whom a token speaks of.
@@ -153,11 +161,7 @@ impl Jwt {
             (1..=SUBJECT_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
         });
         let name = name.ok_or("it has no subject (`sub`)")?;
-        let found = self
-            .claim
-            .iter()
-            .try_fold(claims, |value, word| value.get(word));
-        let words: Vec<&str> = match found {
+        let words: Vec<&str> = match find_claim(claims, &self.claim) {
             Some(Value::String(text)) => text.split_whitespace().collect(),
             Some(Value::Array(items)) => items.iter().filter_map(Value::as_str).collect(),
             _ => Vec::new(),
@@ -176,6 +180,16 @@ impl Jwt {
             scopes: meant.into_iter().collect(),
         })
     }
+}
+
+/// The claim at a path. A dot either leads into an object or is part of a name, as in `https://example.com/roles`; the former
+/// is tried first.
+fn find_claim<'c>(claims: &'c Value, path: &str) -> Option<&'c Value> {
+    let nested = path.match_indices('.').find_map(|(dot, _)| {
+        let outer = claims.get(path.get(..dot)?)?;
+        find_claim(outer, path.get(dot + 1..)?)
+    });
+    nested.or_else(|| claims.get(path))
 }
 
 /// `editors=bul:write,gamma:read ops=admin:write` as a table.

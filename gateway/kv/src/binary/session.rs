@@ -83,7 +83,7 @@ impl Session {
         let shared = Arc::clone(&self.shared);
         let (body, _heap) = self.socket.read_body(length, &shared.state.pools).await?;
         let Some(credential) = &self.credential else {
-            return self.hello(&body);
+            return self.hello(&body).await;
         };
         let verb = match kind {
             Kind::Store | Kind::Expect => Verb::Write,
@@ -118,7 +118,7 @@ impl Session {
         }
     }
 
-    fn hello(&mut self, body: &[u8]) -> Result<Vec<u8>, Problem> {
+    async fn hello(&mut self, body: &[u8]) -> Result<Vec<u8>, Problem> {
         let hello: Hello = parse_json(body)?;
         if hello.version != VERSION {
             let detail = format!("this node speaks version {VERSION}, not {}", hello.version);
@@ -130,6 +130,7 @@ impl Session {
             service: hello.service,
             address: self.client.address,
         };
+        self.shared.gate.await_key(&credential).await;
         self.shared
             .gate
             .authorize(&credential, Verb::Read, Kind::Hello.name())?;

@@ -1,7 +1,7 @@
 //! Loads a JWT issuer's keys from a file or a JWKS URL.
 //!
 //! Fetched keys stay in use while the URL is unreachable. They are refreshed periodically and when a token names an unknown
-//! key, but such tokens cause at most one fetch per [`PAUSE`].
+//! key. Such tokens wait for that fetch, and cause at most one per [`PAUSE`].
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::sync::Notify;
+use futures::FutureExt as _;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::keys::{BYTES_MAX, KeySet, KeysError};
@@ -17,10 +18,12 @@ use crate::followed::Followed;
 
 /// Between two looks at keys that nobody misses.
 const FETCH_EVERY: Duration = Duration::from_secs(600);
-/// The least time between two questions to an issuer; in tests, as long as they can wait.
+/// The pause after a fetch that failed or that a token caused; shorter in tests.
 pub(super) const PAUSE: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 10_000 });
 /// How long one question may take.
 const FETCH_WITHIN: Duration = Duration::from_secs(10);
+/// How long a request waits for a fetch; in tests, longer than the busiest machine takes.
+const WAIT_MAX: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 3 });
 
 /// The keys, wherever they come from.
 pub(super) enum Source {
@@ -34,6 +37,8 @@ pub(super) struct Fetched {
     client: reqwest::Client,
     keys: ArcSwap<KeySet>,
     missed: Notify,
+    /// Whether fetching is paused. Sent after every fetch, changed or not.
+    paused: watch::Sender<bool>,
 }
 
 impl Source {
@@ -82,6 +87,7 @@ impl Source {
             client,
             keys: ArcSwap::default(),
             missed: Notify::new(),
+            paused: watch::Sender::new(false),
         })))
     }
 
@@ -100,6 +106,27 @@ impl Source {
         }
     }
 
+    /// Unless the keys suffice, asks for a fetch and waits for it. Returns at once while fetching is paused.
+    pub(super) async fn refresh_unless(&self, suffice: impl Fn(&KeySet) -> bool) {
+        let Self::Address(fetched) = self else { return };
+        let mut paused = fetched.paused.subscribe();
+        let refreshed = async {
+            // A periodic fetch that was already under way may be older than the key; then a second one follows.
+            loop {
+                let is_paused = *paused.borrow_and_update();
+                if is_paused || suffice(&self.now()) {
+                    return;
+                }
+                self.ask();
+                if paused.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        // After the timeout, the token is checked against the keys at hand.
+        let _ = tokio::time::timeout(WAIT_MAX, refreshed).await;
+    }
+
     /// Keeps the keys as they are where they come from, until it is told to stop.
     pub(super) fn follow(&self, stop: CancellationToken) {
         match self {
@@ -115,16 +142,25 @@ impl Source {
 
 impl Fetched {
     async fn run(&self) {
+        let mut pauses = false;
         loop {
+            // This fetch serves every token that has asked so far.
+            let _ = self.missed.notified().now_or_never();
             match self.fetch().await {
                 Ok(keys) => self.keys.store(Arc::new(keys)),
                 Err(reason) => {
+                    pauses = true;
                     tracing::warn!(address = %self.address, reason, "cannot fetch the JWT keys");
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            self.paused.send_replace(pauses);
+            if pauses {
+                tokio::time::sleep(PAUSE).await;
+                self.paused.send_replace(false);
+            }
             // A key that was missed meanwhile, or nobody for a while.
-            let _ = tokio::time::timeout(FETCH_EVERY, self.missed.notified()).await;
+            let missed = tokio::time::timeout(FETCH_EVERY, self.missed.notified());
+            pauses = missed.await.is_ok();
         }
     }
 

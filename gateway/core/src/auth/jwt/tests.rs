@@ -10,7 +10,6 @@ use serde_json::json;
 use ultrakv_actors::clock::Clock;
 
 use super::super::scope::Verb;
-use super::keys::KeySet;
 use super::*;
 
 /// An issuer with one key, and a verifier that trusts it.
@@ -88,6 +87,43 @@ fn a_token_of_the_issuer_allows_what_its_words_mean_here() {
     let silent = with("scope", Value::Null);
     let subject = fixture.check(&fixture.sign(&silent)).expect("accepted");
     assert!(subject.scopes.is_empty());
+}
+
+#[test]
+fn a_claim_is_named_by_a_url_or_a_dotted_path() {
+    let mut fixture = Fixture::new();
+    for (path, name, value) in [
+        (
+            "https://example.com/roles",
+            "https://example.com/roles",
+            json!(["ops"]),
+        ),
+        (
+            "https://example.com/app.roles",
+            "https://example.com/app",
+            json!({"roles": "ops"}),
+        ),
+        (
+            "realm_access.roles",
+            "realm_access",
+            json!({"roles": ["ops"]}),
+        ),
+        (
+            "access.my.app.roles",
+            "access",
+            json!({"my.app": {"roles": ["ops"]}}),
+        ),
+        (
+            "access.a.b",
+            "access",
+            json!({"a.b": "editors", "a": {"b": "ops"}}),
+        ),
+    ] {
+        path.clone_into(&mut fixture.jwt.claim);
+        let subject = fixture.check(&fixture.sign(&with(name, value)));
+        let scopes = subject.expect("accepted").scopes;
+        assert_eq!(scopes.on("admin"), Some(Verb::Write), "{path}");
+    }
 }
 
 #[test]

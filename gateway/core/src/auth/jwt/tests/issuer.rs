@@ -201,6 +201,28 @@ async fn keys_follow_their_issuer_and_outlive_his_absence() {
 }
 
 #[tokio::test]
+async fn the_first_tokens_of_a_new_key_wait_for_one_fetch() {
+    let (old, new) = (Signing::new("a"), Signing::new("b"));
+    let issuer = Issuer::open(SocketAddr::from(([127, 0, 0, 1], 0)), &[&old]).await;
+    let jwt = believer(&issuer);
+    let stop = CancellationToken::new();
+    jwt.follow(stop.clone());
+    let check = async |key: &Signing| {
+        let token = key.token();
+        jwt.await_key(&token).await;
+        code(&jwt, &token)
+    };
+    assert_eq!(check(&old).await, None);
+
+    issuer.has(&[&old, &new]);
+    let codes = futures::future::join_all((0..8).map(|_| check(&new))).await;
+    assert_eq!(codes, [None; 8]);
+    assert_eq!(issuer.asked(), 2);
+    assert_eq!(check(&Signing::new("z")).await, Some("jwt_refused"));
+    stop.cancel();
+}
+
+#[tokio::test]
 async fn an_issuer_is_not_asked_for_every_forged_token() {
     let (own, forged) = (Signing::new("a"), Signing::new("z"));
     let issuer = Issuer::open(SocketAddr::from(([127, 0, 0, 1], 0)), &[&own]).await;
