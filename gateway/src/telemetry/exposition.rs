@@ -7,6 +7,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
+use ultrakv_gateway_inference::stats::float;
+
 /// The media type of the format.
 pub(crate) const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -23,6 +25,8 @@ enum Kind {
     Counter,
     Gauge,
     Histogram,
+    Summary,
+    Untyped,
 }
 
 /// Labels of one sample; values are ours and few, names are plain.
@@ -65,8 +69,10 @@ impl Exposition {
         self.family(name, help, Kind::Gauge, samples);
     }
 
-    /// A family of cumulative buckets, each with its upper end, with their sum and count. `quantiles` are what older rules ask
-    /// the same name for; a name that nobody asks so has none.
+    /// Cumulative buckets, each with its upper bound, and their sum and count.
+    ///
+    /// A histogram cannot have `quantiles`. If there are any, the family is a summary and the buckets are an untyped family of
+    /// their own, so that queries for either work.
     pub(crate) fn histogram(
         &mut self,
         (name, help): (&str, &str),
@@ -74,32 +80,32 @@ impl Exposition {
         (sum, count): (f64, u64),
         quantiles: &[(&str, f64)],
     ) {
-        if !self.head(name, help, Kind::Histogram) {
+        let kind = if quantiles.is_empty() {
+            Kind::Histogram
+        } else {
+            Kind::Summary
+        };
+        let bucket = format!("{name}_bucket");
+        let is_new = match kind {
+            Kind::Summary => {
+                !self.families.contains(name) && self.head(&bucket, help, Kind::Untyped)
+            }
+            _ => self.head(name, help, kind),
+        };
+        if !is_new {
             return;
         }
+        for (end, within) in buckets {
+            self.sample(&bucket, &[("le", &end.to_string())], float(*within));
+        }
+        self.sample(&bucket, &[("le", "+Inf")], float(count));
+        // A histogram has its head already.
+        self.head(name, help, kind);
         for (quantile, value) in quantiles {
             self.sample(name, &[("quantile", quantile)], *value);
         }
-        let bucket = format!("{name}_bucket");
-        for (end, within) in buckets {
-            let end = end.to_string();
-            self.sample(
-                &bucket,
-                &[("le", &end)],
-                ultrakv_gateway_inference::stats::float(*within),
-            );
-        }
-        self.sample(
-            &bucket,
-            &[("le", "+Inf")],
-            ultrakv_gateway_inference::stats::float(count),
-        );
         self.sample(&format!("{name}_sum"), &[], sum);
-        self.sample(
-            &format!("{name}_count"),
-            &[],
-            ultrakv_gateway_inference::stats::float(count),
-        );
+        self.sample(&format!("{name}_count"), &[], float(count));
     }
 
     /// The finished text.
@@ -125,6 +131,8 @@ impl Exposition {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
             Kind::Histogram => "histogram",
+            Kind::Summary => "summary",
+            Kind::Untyped => "untyped",
         };
         let help = help.replace('\\', "\\\\").replace('\n', "\\n");
         // Writing to a String cannot fail.
@@ -167,13 +175,17 @@ mod tests {
             &[(&[("x", "1"), ("y", "a\"b\\c\n")], 0.25)],
         );
         let buckets = [(0.25, 1), (1.0, 2)];
-        exposition.histogram(("c_seconds", "Time."), &buckets, (1.5, 2), &[("0.5", 0.1)]);
+        exposition.histogram(("c_seconds", "Time."), &buckets, (1.5, 2), &[]);
+        exposition.histogram(("d_seconds", "Time."), &[], (1.5, 2), &[("0.5", 0.1)]);
         let expected = "# TYPE recorded_total counter\nrecorded_total 1\n\
             # HELP a_total What a is.\n# TYPE a_total counter\na_total 3\n\
             # HELP b Two\\nlines.\n# TYPE b gauge\nb{x=\"1\",y=\"a\\\"b\\\\c\\n\"} 0.25\n\
-            # HELP c_seconds Time.\n# TYPE c_seconds histogram\nc_seconds{quantile=\"0.5\"} 0.1\n\
+            # HELP c_seconds Time.\n# TYPE c_seconds histogram\n\
             c_seconds_bucket{le=\"0.25\"} 1\nc_seconds_bucket{le=\"1\"} 2\nc_seconds_bucket{le=\"+Inf\"} 2\n\
-            c_seconds_sum 1.5\nc_seconds_count 2\n";
+            c_seconds_sum 1.5\nc_seconds_count 2\n\
+            # HELP d_seconds_bucket Time.\n# TYPE d_seconds_bucket untyped\nd_seconds_bucket{le=\"+Inf\"} 2\n\
+            # HELP d_seconds Time.\n# TYPE d_seconds summary\nd_seconds{quantile=\"0.5\"} 0.1\n\
+            d_seconds_sum 1.5\nd_seconds_count 2\n";
         assert_eq!(exposition.finish(), expected);
     }
 }

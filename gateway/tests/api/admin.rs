@@ -11,13 +11,16 @@ use crate::fixture::{Fixture, failure, json, send, settings};
 fn families(text: &str) -> BTreeSet<String> {
     let mut families = BTreeSet::new();
     let mut current = String::new();
+    let mut suffixes: &[&str] = &[];
     for line in text.lines().filter(|line| !line.is_empty()) {
         if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').expect("a name and a kind");
-            assert!(
-                ["counter", "gauge", "summary", "histogram"].contains(&kind),
-                "{line}"
-            );
+            suffixes = match kind {
+                "counter" | "gauge" | "untyped" => &[""],
+                "summary" => &["", "_sum", "_count"],
+                "histogram" => &["_bucket", "_sum", "_count"],
+                _ => &[],
+            };
             assert_eq!(kind == "counter", name.ends_with("_total"), "{line}");
             assert!(families.insert(name.to_owned()), "{name} is there twice");
             name.clone_into(&mut current);
@@ -31,7 +34,9 @@ fn families(text: &str) -> BTreeSet<String> {
             let (sample, value) = line.rsplit_once(' ').expect("a sample and its value");
             assert!(value.parse::<f64>().is_ok(), "{line}");
             let name = sample.split('{').next().unwrap_or_default();
-            assert!(name.starts_with(&current), "{line} is not of {current}");
+            let suffix = name.strip_prefix(current.as_str());
+            let belongs = suffix.is_some_and(|suffix| suffixes.contains(&suffix));
+            assert!(belongs, "{line} is not of {current}");
             assert!(
                 name.bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'),
@@ -67,6 +72,7 @@ async fn metrics_have_our_names_and_the_documented_ones() {
         "kv_cache_hit_rate",
         "kv_cache_miss_rate",
         "kv_cache_latency_seconds",
+        "kv_cache_latency_seconds_bucket",
         "kv_cache_throughput_rps",
         "kv_cache_requests_total",
         "kv_cache_memory_usage_bytes",
