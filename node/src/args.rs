@@ -414,6 +414,8 @@ pub(crate) enum CertsCommand {
     Init(CertsInitArguments),
     /// Create one node's certificate: ca.pem, node.pem and node.key.
     Node(CertsNodeArguments),
+    /// Renew node certificates in place; running nodes reload them.
+    Renew(CertsRenewArguments),
 }
 
 /// `ultrakv certs init`.
@@ -451,7 +453,7 @@ pub(crate) struct CertsInitArguments {
 #[command(after_help = "\
 Examples:
   ultrakv certs node --ca ca --out node-1
-  ultrakv certs node --ca ca --out node-1 --id 5b0f... --force     renew, keeping the node's id")]
+  ultrakv certs node --ca ca --out node-1 --id 5b0f...     replace a node's lost files")]
 pub(crate) struct CertsNodeArguments {
     /// The CA's directory.
     #[arg(long, value_name = "FOLDER")]
@@ -468,6 +470,35 @@ pub(crate) struct CertsNodeArguments {
     /// Overwrite files.
     #[arg(long)]
     pub(crate) force: bool,
+    /// Output format.
+    #[arg(
+        short,
+        long,
+        alias = "format",
+        value_enum,
+        env = "ULTRAKV_OUTPUT",
+        default_value_t
+    )]
+    pub(crate) output: Output,
+}
+
+/// `ultrakv certs renew`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  ultrakv certs renew --ca ca --out node-1 node-2 node-3
+
+Nodes keep their ids and need no restart. The CA's certificate is renewed too when it nears its end.")]
+pub(crate) struct CertsRenewArguments {
+    /// The CA's directory.
+    #[arg(long, value_name = "FOLDER")]
+    pub(crate) ca: PathBuf,
+    /// The nodes' directories, from `ultrakv certs node`.
+    #[arg(long, value_name = "FOLDER", required = true, num_args = 1..)]
+    pub(crate) out: Vec<PathBuf>,
+    /// Validity in days.
+    #[arg(long, value_name = "DAYS", default_value_t = NODE_DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=3650))]
+    pub(crate) days: u32,
     /// Output format.
     #[arg(
         short,

@@ -264,6 +264,12 @@ impl QuicLane {
         self.shared.me()
     }
 
+    /// The certificates that this node presents and trusts.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.shared.identity
+    }
+
     /// Asks whoever is at an address, and tells who that was; for a node that joins through a seed.
     ///
     /// # Errors

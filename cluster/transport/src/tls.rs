@@ -5,6 +5,7 @@
 mod error;
 mod files;
 mod issue;
+mod renew;
 mod subject;
 mod verify;
 
@@ -14,5 +15,6 @@ mod tests;
 pub use error::CertsError;
 pub use files::{AUTHORITY_CERT, AUTHORITY_KEY, Credentials, NODE_CERT, NODE_KEY};
 pub use issue::{Authority, Issued, NODE_DAYS_DEFAULT};
+pub use renew::expiry;
 pub use subject::{ClusterName, Subject};
 pub use verify::{Identity, IdentityError};

@@ -1,4 +1,4 @@
-//! `ultrakv certs`: creates a cluster's CA and its node certificates. It never prints a private key.
+//! `ultrakv certs`: creates and renews a cluster's CA and its node certificates. It never prints a private key.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use ultrakv_cluster::lane::tls::{
     NODE_KEY, Subject,
 };
 
-use crate::args::{CertsCommand, CertsInitArguments, CertsNodeArguments};
+use crate::args::{CertsCommand, CertsInitArguments, CertsNodeArguments, CertsRenewArguments};
 use crate::exit::{Failure, Status};
 use crate::output;
 
@@ -24,12 +24,19 @@ struct Made {
     files: Vec<&'static str>,
 }
 
+/// The result of `certs renew`.
+#[derive(Debug, Serialize)]
+struct Renewed {
+    renewed: Vec<Made>,
+}
+
 /// Makes what was asked for and says what it is.
 pub(super) fn run(command: &CertsCommand) -> Result<(), Failure> {
     let now = Clock::machine().unix();
     let (made, format) = match command {
         CertsCommand::Init(arguments) => (init(arguments, now)?, arguments.output),
         CertsCommand::Node(arguments) => (node(arguments, now)?, arguments.output),
+        CertsCommand::Renew(arguments) => return renew(arguments, now),
     };
     output::result(format, &made, || output::print_words(&rows(&made)))
 }
@@ -69,12 +76,28 @@ fn node(arguments: &CertsNodeArguments, now: UnixMs) -> Result<Made, Failure> {
         },
         now,
     )?;
-    Ok(Made {
-        cluster: made.cluster.to_string(),
-        node_id: Some(id.to_string()),
-        folder: shown(&arguments.out),
-        files: vec![AUTHORITY_CERT, NODE_CERT, NODE_KEY],
+    Ok(node_files(&made, &arguments.out))
+}
+
+fn renew(arguments: &CertsRenewArguments, now: UnixMs) -> Result<(), Failure> {
+    let mut renewed = Vec::new();
+    for folder in &arguments.out {
+        let made = Credentials::renew(&arguments.ca, folder, arguments.days, now);
+        renewed.push(node_files(&made.map_err(|e| failure(&e))?, folder));
+    }
+    let table: Vec<Vec<String>> = renewed.iter().flat_map(rows).collect();
+    output::result(arguments.output, &Renewed { renewed }, || {
+        output::print_words(&table)
     })
+}
+
+fn node_files(made: &Credentials, folder: &Path) -> Made {
+    Made {
+        cluster: made.cluster.to_string(),
+        node_id: Some(made.node.to_string()),
+        folder: shown(folder),
+        files: vec![AUTHORITY_CERT, NODE_CERT, NODE_KEY],
+    }
 }
 
 /// A node's certificates as they are wished.

@@ -17,7 +17,7 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Cover, Decoder, Encoded, Envelope, Kind, Limits};
 
 use super::fixture::{
-    Ca, Instruction, ScriptedResponder, TestAddresses, WAIT, forged, frame, id, parcel,
+    Ca, Instruction, ScriptedResponder, TestAddresses, WAIT, forged, frame, id, now, parcel,
 };
 use super::untrusted::believing;
 use crate::hello::Hello;
@@ -469,4 +469,17 @@ async fn noise_and_half_handshakes_take_no_room_from_others() {
         drop(timeout(WAIT, socket.read_to_end(&mut bytes)).await.unwrap());
     }
     good.is_served_by(&served).await;
+}
+
+#[tokio::test]
+async fn a_reloaded_certificate_serves_both_sides_of_new_connections() {
+    let (ca, expired) = Ca::expired("blue", 1);
+    let limits = BulkLimits::default();
+    let one = Node::start(BulkSecurity::Tls(expired.clone()), 1, limits, ANY_PORT);
+    let two = Node::start(tls(&ca, 2), 2, limits, ANY_PORT);
+    one.knows(&two);
+    two.knows(&one);
+    assert!(expired.reload(ca.folder(1).path(), now()).unwrap());
+    one.is_served_by(&two).await;
+    two.is_served_by(&one).await;
 }

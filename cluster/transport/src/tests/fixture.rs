@@ -208,11 +208,16 @@ impl Node {
     }
 
     pub(super) fn start_at(ca: &Ca, node: u128, limits: QuicLimits, bind: SocketAddr) -> Self {
+        Self::start_as(ca.identity(node), limits, bind)
+    }
+
+    pub(super) fn start_as(identity: Identity, limits: QuicLimits, bind: SocketAddr) -> Self {
+        let id = identity.node();
         let (responder, posts) = ScriptedResponder::new();
         let (book, clock) = (Arc::new(TestAddresses::default()), Clock::machine());
         let boot = ultrakv_actors::Entropy::machine();
         let plan = QuicPlan {
-            identity: ca.identity(node),
+            identity,
             boot: BootId::draw(&boot).unwrap(),
             bind,
             limits,
@@ -224,7 +229,7 @@ impl Node {
             Arc::<TestAddresses>::clone(&book),
         );
         Self {
-            id: id(node),
+            id,
             lane: lane.unwrap(),
             book,
             responder,

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 use ultrakv_wire::frame::Kind;
 
-use super::fixture::{Ca, Instruction, Node, WAIT, id, pair, parcel};
+use super::fixture::{Ca, Instruction, Node, WAIT, id, now, pair, parcel};
 use crate::peer::{Caller as _, PeerError};
 use crate::{Direction, LaneChange, QuicLimits};
 
@@ -357,4 +357,17 @@ async fn streams_of_a_connection_are_bounded() {
     let again = async { while open().await.0.is_err() {} };
     timeout(WAIT, again).await.unwrap();
     one.is_served_by(&two).await;
+}
+
+#[tokio::test]
+async fn a_reloaded_certificate_serves_both_sides_of_new_connections() {
+    let (ca, expired) = Ca::expired("blue", 1);
+    let limits = QuicLimits::default();
+    let one = Node::start_as(expired.clone(), limits, "127.0.0.1:0".parse().unwrap());
+    let two = Node::start(&ca, 2, limits);
+    one.knows(&two);
+    two.knows(&one);
+    assert!(expired.reload(ca.folder(1).path(), now()).unwrap());
+    one.is_served_by(&two).await;
+    two.is_served_by(&one).await;
 }

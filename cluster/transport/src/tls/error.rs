@@ -126,9 +126,7 @@ impl CertsError {
                 "chmod 600 the key, and make a new one if others may have read it"
             }
             Self::NotPem { .. } => "check that the file is the one that `ultrakv certs` wrote",
-            Self::Expired { .. } => {
-                "make a new certificate with `ultrakv certs node --id` and the node's own id"
-            }
+            Self::Expired { .. } => "renew it with `ultrakv certs renew`",
             Self::NotYetValid { .. } => "check the clocks of this machine and the one that made it",
             Self::WrongKey { .. } => "copy the certificate and the key from the same node",
             Self::WrongAuthority { .. } => {

@@ -159,7 +159,7 @@ fn load_authority_cert(
     }
 }
 
-fn wrong_subject(
+pub(super) fn wrong_subject(
     path: PathBuf,
     wanted: &'static str,
     found: Option<(ClusterName, Subject)>,
@@ -199,7 +199,7 @@ fn readable(time: ASN1Time) -> String {
 }
 
 /// Whether the authority signed the certificate, and for this use.
-fn signed(
+pub(super) fn signed(
     path: &Path,
     cert: &CertificateDer<'_>,
     authority_path: &Path,
@@ -220,7 +220,7 @@ fn signed(
         .map_err(wrong)
 }
 
-fn read_cert(path: &Path) -> Result<CertificateDer<'static>, CertsError> {
+pub(super) fn read_cert(path: &Path) -> Result<CertificateDer<'static>, CertsError> {
     CertificateDer::from_pem_slice(&read(path)?).map_err(|_| CertsError::NotPem {
         path: path.to_owned(),
         what: "certificate",
@@ -262,7 +262,11 @@ fn read(path: &Path) -> Result<Vec<u8>, CertsError> {
 }
 
 /// Writes all files or, when one of them exists already, none.
-fn write_all(folder: &Path, files: &[(&str, &str)], force: bool) -> Result<(), CertsError> {
+pub(super) fn write_all(
+    folder: &Path,
+    files: &[(&str, &str)],
+    force: bool,
+) -> Result<(), CertsError> {
     fs::create_dir_all(folder).map_err(|error| io_error(folder, error))?;
     for (name, _) in files {
         let path = folder.join(name);
@@ -296,7 +300,7 @@ fn write_new(path: &Path, text: &str) -> io::Result<()> {
     file.sync_all()
 }
 
-fn io_error(path: &Path, source: io::Error) -> CertsError {
+pub(super) fn io_error(path: &Path, source: io::Error) -> CertsError {
     let path = path.to_owned();
     if source.kind() == io::ErrorKind::NotFound {
         return CertsError::Missing { path };

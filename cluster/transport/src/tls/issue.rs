@@ -13,7 +13,7 @@ use super::{CertsError, ClusterName, Subject};
 /// How long a node's certificate is valid: two years.
 pub const NODE_DAYS_DEFAULT: u32 = 730;
 
-const DAY_SECONDS: u64 = 86_400;
+pub(super) const DAY_SECONDS: u64 = 86_400;
 const AUTHORITY_DAYS: u32 = 3650;
 /// Certificates are valid from a little before they were made, since clocks of nodes differ.
 const CLOCK_SKEW_SECONDS: u64 = 3600;
@@ -39,15 +39,19 @@ impl Authority {
     /// When the library below refuses.
     pub fn create(cluster: ClusterName, now: UnixMs) -> Result<(Self, Issued), CertsError> {
         let key = KeyPair::generate().map_err(refused)?;
-        let mut params = authority_params(&cluster)?;
+        let key_pem = key.serialize_pem();
+        let authority = Self::restore(cluster, key)?;
+        let cert_pem = authority.certify(now)?;
+        Ok((authority, Issued { cert_pem, key_pem }))
+    }
+
+    /// Signs a certificate for the authority's own key, as PEM. Name and key never change, so each of these certificates
+    /// verifies everything that the authority has signed.
+    pub(super) fn certify(&self, now: UnixMs) -> Result<String, CertsError> {
+        let mut params = authority_params(&self.cluster)?;
         valid(&mut params, now, AUTHORITY_DAYS);
-        let cert_pem = params.self_signed(&key).map_err(refused)?.pem();
-        let issued = Issued {
-            cert_pem,
-            key_pem: key.serialize_pem(),
-        };
-        let issuer = Issuer::new(params, key);
-        Ok((Self { cluster, issuer }, issued))
+        let cert = params.self_signed(self.issuer.key()).map_err(refused)?;
+        Ok(cert.pem())
     }
 
     /// The authority of a cluster, with a key that was checked against its certificate.

@@ -143,3 +143,57 @@ fn an_authority_loads_only_with_its_own_closed_key() {
     fs::write(&key, fs::read(other.path().join(AUTHORITY_KEY)).unwrap()).unwrap();
     assert_eq!(load().code(), "certs_wrong_key");
 }
+
+#[test]
+fn renewal_keeps_the_id_and_extends_an_expired_authority() {
+    let (ca, out) = folders(7);
+    let running = Identity::new(&Credentials::load(out.path(), now()).unwrap()).unwrap();
+    let ca_expiry = running.authority_expiry();
+    Credentials::renew(ca.path(), out.path(), 90, now()).unwrap();
+    assert!(running.reload(out.path(), now()).unwrap());
+    assert!(!running.reload(out.path(), now()).unwrap());
+    assert!(running.node_expiry() > Some(UnixMs(now().0 + 89 * DAY_MS)));
+    assert_eq!(running.authority_expiry(), ca_expiry);
+
+    let later = UnixMs(now().0 + 4000 * DAY_MS);
+    assert_eq!(code(out.path(), later), "certs_expired");
+    let renewed = Credentials::renew(ca.path(), out.path(), 90, later).unwrap();
+    assert_eq!(renewed.node, NodeId::from_u128(7));
+    assert!(Authority::load(ca.path(), later).is_ok());
+    assert!(running.reload(out.path(), later).unwrap());
+    assert!(running.authority_expiry() > running.node_expiry());
+}
+
+#[test]
+fn another_authority_does_not_renew_a_folder() {
+    let ((_ca, out), (other_ca, _other)) = (folders(7), folders(8));
+    let before = fs::read(out.path().join(NODE_CERT)).unwrap();
+    let refused = Credentials::renew(other_ca.path(), out.path(), 90, now()).unwrap_err();
+    assert_eq!(refused.code(), "certs_wrong_authority");
+    assert_eq!(fs::read(out.path().join(NODE_CERT)).unwrap(), before);
+}
+
+#[test]
+fn a_running_node_keeps_its_certificate_when_the_files_are_unusable() {
+    let ((ca, out), (other_ca, _other)) = (folders(7), folders(8));
+    let running = Identity::new(&Credentials::load(out.path(), now()).unwrap()).unwrap();
+    let before = running.node_expiry();
+    let refusal = || running.reload(out.path(), now()).unwrap_err().code();
+    let node = |id| Subject::Node(NodeId::from_u128(id));
+
+    let old_key = fs::read(out.path().join(NODE_KEY)).unwrap();
+    add_node(ca.path(), out.path(), &node(7), 90);
+    fs::write(out.path().join(NODE_KEY), old_key).unwrap();
+    assert_eq!(refusal(), "certs_wrong_key");
+    fs::write(
+        out.path().join(NODE_CERT),
+        "-----BEGIN CERTIFICATE-----\nMII",
+    )
+    .unwrap();
+    assert_eq!(refusal(), "certs_not_pem");
+    add_node(ca.path(), out.path(), &node(8), 90);
+    assert_eq!(refusal(), "certs_wrong_subject");
+    add_node(other_ca.path(), out.path(), &node(7), 90);
+    assert_eq!(refusal(), "certs_wrong_authority");
+    assert_eq!(running.node_expiry(), before);
+}

@@ -19,6 +19,7 @@ use rustls::{
 };
 use ultrakv_wire::NodeId;
 
+use super::renew::Current;
 use super::{CertsError, ClusterName, Credentials, Subject};
 
 /// What lanes agree to speak; the version stands in every frame.
@@ -50,6 +51,7 @@ pub struct Identity {
     cluster: ClusterName,
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
+    pub(super) current: Arc<Current>,
 }
 
 impl Identity {
@@ -108,15 +110,14 @@ fn build(credentials: &Credentials) -> Result<Identity, String> {
         credentials.cluster.clone(),
     )?);
     let servers: Arc<dyn ServerCertVerifier> = Arc::<NodeVerifier>::clone(&verifier);
-    let chain = vec![credentials.cert.clone()];
+    let current = Arc::new(Current::new(credentials)?);
 
     let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(servers)
-        .with_client_auth_cert(chain.clone(), credentials.key.clone_key())
-        .map_err(|error| error.to_string())?;
+        .with_client_cert_resolver(Arc::<Current>::clone(&current));
     client.alpn_protocols = vec![PROTOCOL.to_vec()];
     // A resumed session would outlive the certificate it was made with, and early data can be replayed.
     client.resumption = Resumption::disabled();
@@ -126,8 +127,7 @@ fn build(credentials: &Credentials) -> Result<Identity, String> {
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| error.to_string())?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, credentials.key.clone_key())
-        .map_err(|error| error.to_string())?;
+        .with_cert_resolver(Arc::<Current>::clone(&current));
     server.alpn_protocols = vec![PROTOCOL.to_vec()];
     server.send_tls13_tickets = 0;
     server.max_early_data_size = 0;
@@ -137,6 +137,7 @@ fn build(credentials: &Credentials) -> Result<Identity, String> {
         cluster: credentials.cluster.clone(),
         client: Arc::new(client),
         server: Arc::new(server),
+        current,
     })
 }
 

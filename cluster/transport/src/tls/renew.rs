@@ -1,0 +1,162 @@
+//! Renews certificates on disk, and replaces the certificate that a running node presents.
+//!
+//! Renewal keeps the node's id and the authority's name and key, so renewed and unrenewed nodes accept each other. For the same
+//! reason a running node never has to replace its trust anchor.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::Path;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use rustls::SignatureScheme;
+use rustls::client::ResolvesClientCert;
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::CertificateDer;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use ultrakv_actors::UnixMs;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use super::files::{io_error, read_cert, signed, write_all, wrong_subject};
+use super::issue::DAY_SECONDS;
+use super::{
+    AUTHORITY_CERT, Authority, CertsError, Credentials, Identity, NODE_CERT, NODE_DAYS_DEFAULT,
+    NODE_KEY, Subject,
+};
+
+/// When a DER certificate expires; none if it cannot be parsed.
+#[must_use]
+pub fn expiry(certificate: &[u8]) -> Option<UnixMs> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let seconds = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
+    Some(UnixMs(seconds.saturating_mul(1000)))
+}
+
+/// The time at which to check a certificate that may have expired: now, or its last valid moment.
+fn last_valid(certificate: &[u8], now: UnixMs) -> UnixMs {
+    expiry(certificate).map_or(now, |end| end.min(now))
+}
+
+impl Credentials {
+    /// Replaces the key and certificate in a node's folder, expired or not, and keeps the node's id and the files' owner.
+    ///
+    /// The certificate of the authority in `ca` is renewed too if it has less than `days` or two years left.
+    ///
+    /// # Errors
+    /// When a file cannot be read or written, or the folder is not that of a node of this authority.
+    pub fn renew(ca: &Path, folder: &Path, days: u32, now: UnixMs) -> Result<Self, CertsError> {
+        let (ca_path, path) = (ca.join(AUTHORITY_CERT), folder.join(NODE_CERT));
+        let (ca_cert, cert) = (read_cert(&ca_path)?, read_cert(&path)?);
+        let (authority, mut ca_pem) = Authority::load(ca, last_valid(&ca_cert, now))?;
+        let subject = match Subject::of_certificate(&cert) {
+            Some((_, subject @ Subject::Node(_))) => subject,
+            found => return Err(wrong_subject(path, "a node", found)),
+        };
+        signed(&path, &cert, &ca_path, &ca_cert, last_valid(&cert, now))?;
+        let needed_until = now.seconds() + u64::from(days.max(NODE_DAYS_DEFAULT)) * DAY_SECONDS;
+        if expiry(&ca_cert).is_none_or(|end| end.seconds() < needed_until) {
+            ca_pem = authority.certify(now)?;
+            keeping_owner(ca, &[(AUTHORITY_CERT, ca_pem.as_str())])?;
+        }
+        let issued = authority.issue(&subject, days, now)?;
+        let files = [
+            (AUTHORITY_CERT, ca_pem.as_str()),
+            (NODE_CERT, issued.cert_pem.as_str()),
+            (NODE_KEY, issued.key_pem.as_str()),
+        ];
+        keeping_owner(folder, &files)?;
+        Self::load(folder, now)
+    }
+}
+
+/// Overwrites files and gives them to the owner of the folder's `ca.pem`, so that a node can read what root has renewed.
+fn keeping_owner(folder: &Path, files: &[(&str, &str)]) -> Result<(), CertsError> {
+    let former = fs::metadata(folder.join(AUTHORITY_CERT));
+    let owner = former.ok().map(|former| former.uid());
+    write_all(folder, files, true)?;
+    files.iter().try_for_each(|(name, _)| {
+        let path = folder.join(name);
+        lchown(&path, owner, None).map_err(|error| io_error(&path, error))
+    })
+}
+
+/// The certificates in use, shared by both sides of every transport and read at each handshake.
+#[derive(Debug)]
+pub(super) struct Current {
+    key: ArcSwap<CertifiedKey>,
+    authority: ArcSwap<CertificateDer<'static>>,
+}
+
+impl Current {
+    pub(super) fn new(credentials: &Credentials) -> Result<Self, String> {
+        Ok(Self {
+            key: ArcSwap::from_pointee(certified_key(credentials)?),
+            authority: ArcSwap::from_pointee(credentials.authority.clone()),
+        })
+    }
+}
+
+fn certified_key(credentials: &Credentials) -> Result<CertifiedKey, String> {
+    let (chain, key) = (vec![credentials.cert.clone()], credentials.key.clone_key());
+    CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())
+        .map_err(|error| error.to_string())
+}
+
+impl ResolvesServerCert for Current {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.key.load_full())
+    }
+}
+
+impl ResolvesClientCert for Current {
+    fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.key.load_full())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+impl Identity {
+    /// Loads the node's folder for all further handshakes, of every clone, and returns whether it had changed. Blocks.
+    ///
+    /// # Errors
+    /// As [`Credentials::load`], and for the certificate of another node or authority. The former certificate stays in use.
+    pub fn reload(&self, folder: &Path, now: UnixMs) -> Result<bool, CertsError> {
+        let new = Credentials::load(folder, now)?;
+        let (key, authority) = (
+            self.current.key.load_full(),
+            self.current.authority.load_full(),
+        );
+        if key.cert.first() == Some(&new.cert) && *authority == new.authority {
+            return Ok(false);
+        }
+        let path = folder.join(NODE_CERT);
+        if new.node != self.node() {
+            let found = Some((new.cluster, Subject::Node(new.node)));
+            return Err(wrong_subject(path, "this node", found));
+        }
+        let in_use = Path::new("that this node was started with");
+        signed(&path, &new.cert, in_use, &authority, now)?;
+        let key = certified_key(&new).map_err(|reason| CertsError::Crypto { reason })?;
+        self.current.key.store(Arc::new(key));
+        self.current.authority.store(Arc::new(new.authority));
+        Ok(true)
+    }
+
+    /// When the node's certificate in use expires.
+    #[must_use]
+    pub fn node_expiry(&self) -> Option<UnixMs> {
+        let key = self.current.key.load_full();
+        expiry(key.cert.first()?)
+    }
+
+    /// When the authority's certificate in use expires.
+    #[must_use]
+    pub fn authority_expiry(&self) -> Option<UnixMs> {
+        let authority = self.current.authority.load_full();
+        expiry(&authority)
+    }
+}
