@@ -43,6 +43,10 @@ services:
       ULTRAKV_CLUSTER__HEARTBEAT_MS:
       ULTRAKV_CLUSTER__ELECTION_MS_MIN:
       ULTRAKV_CLUSTER__ELECTION_MS_MAX:
+    # Lets the consensus threads raise their priority; `cap_add: SYS_NICE` has no effect for a user other than root. It is off
+    # because an engine that may not raise limits, such as a rootless one, then refuses to start the container.
+    # ulimits:
+    #   nice: 30
     volumes:
       - certs:/certs:ro
 
@@ -57,7 +61,7 @@ services:
       # UltraKV at info, libraries at warn, and the cache outcome of each response.
       ULTRAKV_LOG__LEVEL: warn,openraft=off,ultrakv=info,ultrakv_gateway::process=debug
 
-  # Creates the CA and a certificate directory for each node in NODES; later runs create only what is missing.
+  # Creates the CA and a certificate directory for each node in NODES; later runs renew them, and running nodes reload them.
   # The CA key stays in a separate volume that no node mounts. With several hosts, create the directories with
   # `ultrakv certs` and give each host its own.
   certs:
@@ -78,6 +82,9 @@ services:
         [ -e /var/lib/ultrakv/ca.key ] ||
           ultrakv certs init --out /var/lib/ultrakv --cluster "$${CLUSTER}" --force
         for node in $${NODES}; do
-          [ -e "/certs/$${node}/node.key" ] ||
+          if [ -e "/certs/$${node}/node.key" ]; then
+            ultrakv certs renew --ca /var/lib/ultrakv --out "/certs/$${node}"
+          else
             ultrakv certs node --ca /var/lib/ultrakv --out "/certs/$${node}" --force
+          fi
         done

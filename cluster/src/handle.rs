@@ -17,6 +17,7 @@ use ultrakv_cluster_protocol::metadata::MemberState;
 use ultrakv_cluster_protocol::replica::OnlyIf;
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_cluster_raft::tenure::Tenures;
+use ultrakv_cluster_transport::tls::Identity;
 use ultrakv_wire::NodeId;
 
 use crate::admin::report::ReportSource;
@@ -426,6 +427,12 @@ impl ClusterHandle {
     pub fn lanes(&self) -> Option<(SocketAddr, SocketAddr)> {
         let lanes = self.inner.directed.lanes.as_ref()?;
         Some((lanes.quic.local_addr().ok()?, lanes.bulk.local_addr()))
+    }
+
+    /// The certificates by which this node proves its membership; none for a standalone node.
+    #[must_use]
+    pub fn identity(&self) -> Option<&Identity> {
+        Some(self.inner.directed.lanes.as_ref()?.quic.identity())
     }
 
     /// The present life of this node.

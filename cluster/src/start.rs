@@ -5,6 +5,7 @@
 
 mod check;
 pub(crate) mod control;
+mod monitor;
 pub(crate) mod plan;
 
 use std::path::{Path, PathBuf};
@@ -203,6 +204,7 @@ pub(crate) async fn start(
     }
     children.extend(directed.mover.as_ref().map(BlockMover::child));
     children.extend(directed.mesh.as_ref().map(Mesh::spec));
+    children.extend(monitor::child(&plan, &directed));
     children.push(directing(&directed));
     let family = ChildSpec::supervisor("cluster", "ClusterSupervisor", children);
     node.attach(family).await?;
@@ -246,7 +248,8 @@ async fn agree(
     desks: &Arc<Handlers>,
 ) -> Result<ControlPlane, ClusterStartError> {
     let panicked = || ClusterStartError::Panicked;
-    let control = ControlRuntime::start().map_err(ClusterStartError::Threads)?;
+    let control =
+        ControlRuntime::start(plan.member.is_some()).map_err(ClusterStartError::Threads)?;
     let outside = {
         let (member, node, desks) = (plan.member.clone(), node.clone(), Arc::clone(desks));
         let doors = Handle::current();

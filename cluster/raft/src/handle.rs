@@ -186,7 +186,7 @@ fn open(plan: &ConsensusPlan, published: &Arc<Published>) -> Result<Opened, Cons
             let snapshots = folder.join("snapshots");
             std::fs::create_dir_all(&snapshots).map_err(ConsensusError::Snapshot)?;
             let log = LogStore::open(&log_folder(folder), &plan.entropy, plan.clock.clone())?;
-            log.probe(&plan.clock, plan.timing.election_min)?;
+            log.probe_within(&plan.clock, plan.timing.append_timeout())?;
             (log, snapshots)
         }
         Storage::Parts(disk, snapshots) => (on(Arc::clone(disk))?, snapshots.clone()),

@@ -105,6 +105,13 @@ impl RaftTiming {
         }
     }
 
+    /// The time for replicating to a follower: a round trip and the follower's flush. The library allows one heartbeat, and
+    /// requests end after nine tenths of that.
+    #[must_use]
+    pub fn append_timeout(&self) -> Duration {
+        self.heartbeat * 9 / 10
+    }
+
     /// What the library is told. A member that may have voted in a former life does not stand at once.
     pub(super) fn config(&self, snapshots: SnapshotRules, may_stand: bool) -> Config {
         Config {

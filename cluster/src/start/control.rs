@@ -6,12 +6,13 @@
 
 use std::future::Future;
 use std::io;
+use std::sync::Once;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Threads: one that waits for nobody while another is busy with a long batch.
 const THREADS: usize = 2;
-/// How far ahead they go, as `nice` counts; it needs the right to (root, or `CAP_SYS_NICE`).
+/// How far ahead they go, as `nice` counts; it needs `CAP_SYS_NICE`, or an `RLIMIT_NICE` of 30.
 const NICE: i32 = -10;
 
 /// Threads for what must not wait. Ended with it, without waiting for them.
@@ -22,15 +23,16 @@ pub(crate) struct ControlRuntime {
 }
 
 impl ControlRuntime {
-    /// Starts the threads.
+    /// Starts the threads. Only a cluster member logs that their priority could not be raised: a standalone node has no peers
+    /// that could declare it down.
     ///
     /// # Errors
     /// When the system gives none.
-    pub(crate) fn start() -> io::Result<Self> {
+    pub(crate) fn start(is_member: bool) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(THREADS)
             .thread_name("control")
-            .on_thread_start(go_ahead)
+            .on_thread_start(move || go_ahead(is_member))
             .enable_all()
             .build()?;
         Ok(Self {
@@ -59,9 +61,18 @@ impl Drop for ControlRuntime {
 }
 
 /// Moves the calling thread ahead; on Linux the priority of "this process" is the thread's own.
-fn go_ahead() {
-    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        tracing::debug!(%error, "no permission to raise the priority of the consensus threads");
+fn go_ahead(is_member: bool) {
+    static LOGGED: Once = Once::new();
+    if let Err(error) = rustix::process::setpriority_process(None, NICE)
+        && is_member
+    {
+        LOGGED.call_once(|| {
+            tracing::info!(
+                %error,
+                "cannot raise the priority of the consensus threads, so a fully loaded node may be declared down; \
+                 set its nice limit to 30 (`ulimit -e`, LimitNICE in systemd, ulimits.nice in Compose) or grant it CAP_SYS_NICE"
+            );
+        });
     }
 }
 
@@ -71,7 +82,7 @@ mod tests {
 
     #[tokio::test]
     async fn work_runs_on_its_own_threads_and_they_end_within_a_task() {
-        let control = ControlRuntime::start().unwrap();
+        let control = ControlRuntime::start(true).unwrap();
         let name = || std::thread::current().name().map(str::to_owned);
         let ran = control.run(async move {
             let spawned = tokio::spawn(async move { name() });

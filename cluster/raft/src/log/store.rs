@@ -116,6 +116,11 @@ impl LogStore {
     /// # Errors
     /// When the disk fails.
     pub fn probe(&self, clock: &Clock, election_timeout_min: Duration) -> Result<bool, LogError> {
+        self.probe_within(clock, election_timeout_min / 2)
+    }
+
+    /// Measures the disk, and warns unless p99.9 of a flush stays under `limit`. Blocks for up to about half a second.
+    pub(crate) fn probe_within(&self, clock: &Clock, limit: Duration) -> Result<bool, LogError> {
         let probing = clock.stopwatch();
         for round in 0..PROBES_MAX {
             let value = seal(KEY_PROBE, &round)?;
@@ -128,12 +133,14 @@ impl LogStore {
             }
         }
         let worst_us = self.flush_figures().under_us(999);
-        let fine = u128::from(worst_us) < election_timeout_min.as_micros() / 2;
+        let fine = u128::from(worst_us) < limit.as_micros();
         if !fine {
             tracing::warn!(
                 flush_p999_us = worst_us,
-                election_timeout_min_ms = u64::try_from(election_timeout_min.as_millis()).ok(),
-                "this disk flushes too slowly for the election timeouts; use a faster one or raise them"
+                limit_ms = u64::try_from(limit.as_millis()).ok(),
+                "this disk flushes too slowly for the Raft heartbeat; use a faster one, or on every node set \
+                 cluster.heartbeat_ms to {} or more and the election timeouts to 4 and 8 times that",
+                (worst_us / 500).next_multiple_of(50)
             );
         }
         Ok(fine)

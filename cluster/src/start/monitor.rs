@@ -1,0 +1,124 @@
+//! Periodic checks on a member's transports: reloads its certificates, and warns of round trips that Raft cannot work with.
+//!
+//! They begin before the node has joined, because a long round trip is one reason why it never does.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ultrakv_actors::{ChildSpec, Clock};
+use ultrakv_cluster_raft::RaftTiming;
+use ultrakv_cluster_transport::QuicLane;
+
+use crate::membership::ReconcilerShared;
+use crate::membership::worker::{Failed, duty};
+use crate::start::plan::ClusterPlan;
+
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// Consecutive checks that must find a long round trip before it is logged; one may be a pause of a busy machine.
+const SLOW_CHECKS_MIN: u32 = 2;
+/// The time between two warnings about round trips.
+const WARN_EVERY: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+struct Monitor {
+    quic: QuicLane,
+    certs: PathBuf,
+    timing: RaftTiming,
+    clock: Clock,
+}
+
+/// The actor that runs the checks; none for a standalone node.
+pub(super) fn child(plan: &ClusterPlan, shared: &Arc<ReconcilerShared>) -> Option<ChildSpec> {
+    let member = plan.member.as_ref()?;
+    let monitor = Monitor {
+        quic: shared.lanes.as_ref()?.quic.clone(),
+        certs: member.certs.clone(),
+        timing: member.timing,
+        clock: shared.clock.clone(),
+    };
+    Some(duty("monitor", "MonitorActor", move || {
+        monitor.clone().run()
+    }))
+}
+
+impl Monitor {
+    async fn run(self) -> Failed {
+        let mut logged_error = None;
+        let mut slow_checks = 0_u32;
+        let mut quiet_until = self.clock.deadline(Duration::ZERO);
+        loop {
+            tokio::time::sleep(CHECK_EVERY).await;
+            let error = self.reload_certificates().await.err();
+            if let Some(reason) = &error
+                && error != logged_error
+            {
+                tracing::warn!(%reason, "the files in cluster.certs are unusable; keeping the previous certificate");
+            }
+            logged_error = error;
+
+            let Some(warning) = self.round_trip_warning() else {
+                slow_checks = 0;
+                continue;
+            };
+            slow_checks = slow_checks.saturating_add(1);
+            if slow_checks >= SLOW_CHECKS_MIN && quiet_until.passed(self.clock.now()) {
+                tracing::warn!("{warning}");
+                quiet_until = self.clock.deadline(WARN_EVERY);
+            }
+        }
+    }
+
+    async fn reload_certificates(&self) -> Result<(), String> {
+        let (identity, certs) = (self.quic.identity().clone(), self.certs.clone());
+        let now = self.clock.unix();
+        let reloaded = tokio::task::spawn_blocking(move || identity.reload(&certs, now)).await;
+        let reloaded = reloaded.map_err(|error| error.to_string())?;
+        if reloaded.map_err(|error| format!("{error} ({})", error.hint()))? {
+            tracing::info!(setting = "cluster.certs", "reloaded the changed files");
+        }
+        Ok(())
+    }
+
+    /// A warning about the slowest peer, if it is too slow.
+    fn round_trip_warning(&self) -> Option<String> {
+        let peers = self.quic.peers().into_iter();
+        let measured = peers.filter_map(|peer| Some((peer.rtt_us?, peer.node)));
+        let (round_trip_us, peer) = measured.max()?;
+        let cure = settings_for(Duration::from_micros(round_trip_us), &self.timing)?;
+        Some(format!(
+            "a round trip to node {peer} takes {} ms, too long for the Raft heartbeat, which allows {} ms for it and a disk flush \
+             together; nodes may fail to join or be declared down. On every node, set {cure}",
+            round_trip_us / 1000,
+            self.timing.append_timeout().as_millis(),
+        ))
+    }
+}
+
+/// Settings that suit a round trip; none if it leaves a quarter of the present timeout for the follower's flush.
+fn settings_for(round_trip: Duration, timing: &RaftTiming) -> Option<String> {
+    if round_trip <= timing.append_timeout() * 3 / 4 {
+        return None;
+    }
+    let heartbeat = (round_trip * 3).as_millis().next_multiple_of(50);
+    Some(format!(
+        "cluster.heartbeat_ms={heartbeat}, cluster.election_ms_min={} and cluster.election_ms_max={}",
+        timing.election_min.as_millis().max(heartbeat * 4),
+        timing.election_max.as_millis().max(heartbeat * 8),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_suggested_for_a_long_round_trip_only() {
+        let suggested = |ms| settings_for(Duration::from_millis(ms), &RaftTiming::default());
+        assert_eq!(suggested(10), None);
+        assert_eq!(
+            suggested(70).unwrap(),
+            "cluster.heartbeat_ms=250, cluster.election_ms_min=1000 and cluster.election_ms_max=2000"
+        );
+    }
+}
