@@ -49,6 +49,7 @@ use ultrakv_gateway_kv::{BinaryProtocol, KvState};
 use ultrakv_model::Engine;
 
 use crate::admin::quotas;
+use crate::certificates::Certificates;
 use crate::embedded::EmbeddedBackend;
 use crate::routes::Routes;
 use crate::state::AppState;
@@ -337,6 +338,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         .bounded(Tries::new(clock.clone(), settings.limits.proof_rate, seed))
         .told(audit);
     let (http_limits, admin_limits) = (&settings.limits, admin_limits(&settings.limits));
+    let certificates = Certificates::new(&settings, &cluster, http.tls(), admin.tls());
     let (http, admin) = (listen(Door::Http, http)?, listen(Door::Admin, admin)?);
     let services = services.into_iter();
     let services = services.map(|(door, bound)| Ok((door, listen(door, bound)?)));
@@ -354,6 +356,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     let admin_limits = Limits::new(Door::Admin, clock.clone(), &admin_limits);
     let draining = CancellationToken::new();
     access.follow(&draining);
+    certificates.log_daily(clock.clone(), draining.clone());
     let settings = Arc::new(settings);
     let socket = local.as_ref().map(LocalSocket::name);
     let kv = KvState::new(cluster.clone(), Arc::clone(&settings), socket);
@@ -395,6 +398,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         clock: clock.clone(),
         recorded: recorded.clone(),
         access: access.clone(),
+        certificates,
         desk: Desk::new(clock.clone()),
         stats,
     };

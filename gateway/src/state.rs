@@ -15,6 +15,8 @@ use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_inference::stats::StatsSources;
 use ultrakv_model::Engine;
 
+use crate::certificates::Certificates;
+
 /// The state behind the admin, login and inference routes.
 #[derive(Clone)]
 pub struct AppState {
@@ -37,6 +39,7 @@ pub struct AppState {
     /// Renders the recorded metrics.
     pub recorded: PrometheusHandle,
     pub(crate) access: Access,
+    pub(crate) certificates: Certificates,
     pub(crate) desk: Desk,
     pub(crate) stats: StatsSources,
 }

@@ -11,6 +11,7 @@ use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 use ultrakv_gateway_inference::stats::Figures;
 
 pub(crate) use self::exposition::{Exposition, TEXT_FORMAT};
+use crate::certificates::Certificates;
 
 /// Says what the doors' own metrics mean. Call it once, when the recorder is installed.
 pub fn describe() {
@@ -124,9 +125,10 @@ fn describe_tasks() {
 }
 
 /// Everything in Prometheus' text format. `recorded` is what the recorder has of its own.
-pub(crate) fn render(recorded: &str, figures: &Figures) -> String {
+pub(crate) fn render(recorded: &str, figures: &Figures, certificates: &Certificates) -> String {
     let mut exposition = Exposition::over(recorded);
     names::ours(&mut exposition, figures);
+    names::expiries(&mut exposition, &certificates.expiries());
     names::documented(&mut exposition, figures);
     exposition.finish()
 }

@@ -15,6 +15,7 @@ mod power;
 mod prefetch;
 mod tasks;
 mod traces;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -128,6 +128,12 @@ pub struct OpenDoor {
 }
 
 impl BoundDoor {
+    /// The listener's TLS, if it has any.
+    #[must_use]
+    pub const fn tls(&self) -> Option<&Tls> {
+        self.plan.tls.as_ref()
+    }
+
     /// Takes the address.
     ///
     /// # Errors

@@ -55,12 +55,12 @@ struct Readiness {
     /// What was checked; only with `?verbose`, or when a check fails.
     #[serde(skip_serializing_if = "Option::is_none")]
     checks: Option<Vec<CheckAnswer>>,
-    /// Configuration warnings; only with `?verbose`.
+    /// Warnings about settings and expiring certificates; only with `?verbose`.
     #[serde(skip_serializing_if = "Option::is_none")]
     warnings: Option<Vec<WarningAnswer>>,
 }
 
-/// A warning about a setting that does not have its stated effect.
+/// A warning about a setting that does not have its stated effect, or about an expiring certificate.
 #[derive(Debug, Serialize, ToSchema)]
 struct WarningAnswer {
     /// The stable code of this kind of warning.
@@ -110,7 +110,7 @@ struct StatusAnswer {
     uptime_seconds: f64,
     /// Whether the node is shutting down.
     draining: bool,
-    /// The number of configuration warnings; `/readyz?verbose` lists them.
+    /// The number of warnings; `/readyz?verbose` lists them.
     warnings: usize,
 }
 
@@ -145,7 +145,7 @@ async fn livez() -> Json<Word> {
 /// Readiness probe: whether the node can serve requests.
 #[utoipa::path(get, path = "/readyz", tag = "health",
     params(
-        ("verbose" = Option<String>, Query, description = "Also lists the checks and the configuration warnings."),
+        ("verbose" = Option<String>, Query, description = "Also lists the checks and the warnings."),
         ("degraded" = Option<String>, Query, description = "With `ok`, a degraded node, which serves only blocks, also returns 200."),
     ),
     responses(
@@ -168,7 +168,7 @@ async fn readyz(
     let answer = Readiness {
         status: standing.name(),
         checks: (verbose || !ready).then(|| figures.checks.iter().map(CheckAnswer::from).collect()),
-        warnings: verbose.then(|| state.warnings.iter().map(WarningAnswer::from).collect()),
+        warnings: verbose.then(|| warnings(&state)),
     };
     (status_code(serves), Json(answer))
 }
@@ -204,7 +204,7 @@ async fn health(State(state): State<AppState>) -> (StatusCode, Json<Word>) {
     responses((status = 200, description = "Metrics in the Prometheus text format.", content_type = "text/plain", body = String)))]
 async fn metrics(State(state): State<AppState>, _caller: Caller) -> impl IntoResponse {
     let figures = Figures::gather(&state.stats).await;
-    let text = telemetry::render(&state.recorded.render(), &figures);
+    let text = telemetry::render(&state.recorded.render(), &figures, &state.certificates);
     ([(header::CONTENT_TYPE, telemetry::TEXT_FORMAT)], text)
 }
 
@@ -247,7 +247,7 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusAn
         limit_bytes: figures.bytes_max,
         uptime_seconds: figures.uptime_seconds,
         draining: figures.draining,
-        warnings: state.warnings.len(),
+        warnings: warnings(&state).len(),
     })
 }
 
@@ -281,6 +281,12 @@ async fn outbound(State(state): State<AppState>, _caller: Caller) -> Json<Outbou
     Json(OutboundAnswer {
         targets: state.outbound.reports(),
     })
+}
+
+fn warnings(state: &AppState) -> Vec<WarningAnswer> {
+    let expiring = state.certificates.warnings(state.clock.unix());
+    let all = state.warnings.iter().chain(&expiring);
+    all.map(WarningAnswer::from).collect()
 }
 
 const fn status_code(ready: bool) -> StatusCode {

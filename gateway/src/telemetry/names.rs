@@ -2,6 +2,7 @@
 //!
 //! The shards record their own metrics, which are not listed here.
 
+use ultrakv_actors::UnixMs;
 use ultrakv_gateway_inference::process::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, seconds};
 use ultrakv_gateway_inference::stats::{Figures, float};
 
@@ -78,6 +79,27 @@ pub(super) fn ours(to: &mut Exposition, figures: &Figures) {
     }
     process(to, stats);
     latencies(to, stats);
+}
+
+/// When each certificate expires; nothing on a node without certificates.
+pub(super) fn expiries(to: &mut Exposition, expiries: &[(&str, UnixMs)]) {
+    let labels: Vec<[(&str, &str); 1]> = expiries
+        .iter()
+        .map(|(name, _)| [("certificate", *name)])
+        .collect();
+    let values = expiries.iter().map(|(_, at)| float(at.seconds()));
+    let samples: Vec<(Labels<'_>, f64)> = labels
+        .iter()
+        .map(|label| label.as_slice())
+        .zip(values)
+        .collect();
+    if !samples.is_empty() {
+        to.gauges(
+            "ultrakv_certificate_expiry_timestamp_seconds",
+            "When a certificate in use expires, in seconds since 1970.",
+            &samples,
+        );
+    }
 }
 
 fn process(to: &mut Exposition, stats: &ProcessStats) {

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-use reqwest::{Certificate, Client, Identity};
+use reqwest::{Certificate, Client, Identity, Method};
 use ultrakv_config::Settings;
 
-use crate::fixture::{Fixture, settings};
+use crate::fixture::{Fixture, json, send, settings};
 
 /// Longer than a change of files takes to be noticed; a test that reaches it has failed.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -137,11 +137,30 @@ async fn a_door_may_ask_its_clients_for_certificates() {
 }
 
 #[tokio::test]
+async fn an_expired_certificate_shows_in_the_metrics_and_as_a_warning() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let key = KeyPair::generate().expect("a key");
+    let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
+    params.not_after = rcgen::date_time_ymd(2000, 1, 1);
+    let cert = params.self_signed(&key).expect("signed");
+    let fixture = Fixture::open(with_tls(folder.path(), &(cert.pem(), key.serialize_pem()))).await;
+
+    let metrics = send(fixture.admin(Method::GET, "/metrics")).await;
+    let metrics = metrics.text().await.expect("the metrics");
+    let sample = "ultrakv_certificate_expiry_timestamp_seconds{certificate=\"http\"} 946684800\n";
+    assert!(metrics.contains(sample), "{metrics}");
+    let (status, ready) = json(fixture.admin(Method::GET, "/readyz?verbose")).await;
+    assert_eq!(status, 200);
+    assert_eq!(ready["warnings"][0]["code"], "certs_expired");
+    assert_eq!(ready["warnings"][0]["key"], "http.tls_cert");
+}
+
+#[tokio::test]
 async fn plain_http_is_told_what_the_door_speaks() {
     let folder = tempfile::tempdir().expect("a folder");
     let authority = Authority::new();
     let fixture = Fixture::open(with_tls(folder.path(), &authority.issue("localhost"))).await;
-    let answer = crate::fixture::failure(fixture.http(reqwest::Method::GET, "/health")).await;
+    let answer = crate::fixture::failure(fixture.http(Method::GET, "/health")).await;
     assert_eq!(answer, (400, "tls_expected".to_owned()));
 }
 

@@ -18,6 +18,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
+use ultrakv_actors::UnixMs;
+use ultrakv_cluster::lane::tls::expiry;
 use ultrakv_config::TlsSettings;
 
 use crate::followed::Followed;
@@ -77,7 +79,13 @@ impl TlsError {
 
 /// The TLS of a door.
 #[derive(Debug, Clone)]
-pub struct Tls(Arc<Followed<ServerConfig>>);
+pub struct Tls(Arc<Followed<Loaded>>);
+
+/// What one reading of the files gives.
+struct Loaded {
+    config: Arc<ServerConfig>,
+    expiry: Option<UnixMs>,
+}
 
 impl Tls {
     /// Reads the files; `key` is the setting that names the certificate.
@@ -88,7 +96,13 @@ impl Tls {
         let mut files = vec![settings.cert.clone(), settings.key.clone()];
         files.extend(settings.client_ca.clone());
         let settings = settings.clone();
-        Followed::new(key, files, move || server_config(&settings)).map(Self)
+        Followed::new(key, files, move || load(&settings)).map(Self)
+    }
+
+    /// The earliest expiry in the certificate chain in use.
+    #[must_use]
+    pub fn expiry(&self) -> Option<UnixMs> {
+        self.0.now().expiry
     }
 
     /// Reads the files again when they change.
@@ -107,7 +121,8 @@ impl Tls {
             return Err(io::Error::other("plain HTTP"));
         }
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-        TlsAcceptor::from(self.0.now()).accept(stream).await
+        let config = Arc::clone(&self.0.now().config);
+        TlsAcceptor::from(config).accept(stream).await
     }
 }
 
@@ -131,12 +146,13 @@ async fn refuse_plain(stream: &mut TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-fn server_config(settings: &TlsSettings) -> Result<ServerConfig, TlsError> {
+fn load(settings: &TlsSettings) -> Result<Loaded, TlsError> {
     let refused = |reason: String| TlsError::Refused {
         path: settings.cert.clone(),
         reason,
     };
     let chain = certificates(&settings.cert)?;
+    let earliest = chain.iter().filter_map(|cert| expiry(cert.as_ref())).min();
     let key = PrivateKeyDer::from_pem_slice(read(&settings.key, "private key")?.as_bytes())
         .map_err(|error| unreadable(&settings.key, "private key", &error))?;
     let provider = Arc::new(aws_lc_rs::default_provider());
@@ -167,7 +183,10 @@ fn server_config(settings: &TlsSettings) -> Result<ServerConfig, TlsError> {
     ];
     // Early data can be replayed.
     config.max_early_data_size = 0;
-    Ok(config)
+    Ok(Loaded {
+        config: Arc::new(config),
+        expiry: earliest,
+    })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
