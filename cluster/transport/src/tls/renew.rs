@@ -21,8 +21,8 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use super::files::{io_error, read_cert, signed, write_all, wrong_subject};
 use super::issue::DAY_SECONDS;
 use super::{
-    AUTHORITY_CERT, Authority, CertsError, Credentials, Identity, NODE_CERT, NODE_DAYS_DEFAULT,
-    NODE_KEY, Subject,
+    AUTHORITY_CERT, AUTHORITY_KEY, Authority, CertsError, Credentials, Identity, NODE_CERT,
+    NODE_DAYS_DEFAULT, NODE_KEY, Subject,
 };
 
 /// When a DER certificate expires; none if it cannot be parsed.
@@ -57,7 +57,7 @@ impl Credentials {
         let needed_until = now.seconds() + u64::from(days.max(NODE_DAYS_DEFAULT)) * DAY_SECONDS;
         if expiry(&ca_cert).is_none_or(|end| end.seconds() < needed_until) {
             ca_pem = authority.certify(now)?;
-            keeping_owner(ca, &[(AUTHORITY_CERT, ca_pem.as_str())])?;
+            keeping_owner(ca, AUTHORITY_KEY, &[(AUTHORITY_CERT, ca_pem.as_str())])?;
         }
         let issued = authority.issue(&subject, days, now)?;
         let files = [
@@ -65,14 +65,15 @@ impl Credentials {
             (NODE_CERT, issued.cert_pem.as_str()),
             (NODE_KEY, issued.key_pem.as_str()),
         ];
-        keeping_owner(folder, &files)?;
+        keeping_owner(folder, NODE_KEY, &files)?;
         Self::load(folder, now)
     }
 }
 
-/// Overwrites files and gives them to the owner of the folder's `ca.pem`, so that a node can read what root has renewed.
-fn keeping_owner(folder: &Path, files: &[(&str, &str)]) -> Result<(), CertsError> {
-    let former = fs::metadata(folder.join(AUTHORITY_CERT));
+/// Overwrites files and gives them to the owner of the folder's `key`, so that a node can read what root has renewed. Only the
+/// key tells who runs the node: the certificates may belong to anybody.
+fn keeping_owner(folder: &Path, key: &str, files: &[(&str, &str)]) -> Result<(), CertsError> {
+    let former = fs::metadata(folder.join(key));
     let owner = former.ok().map(|former| former.uid());
     write_all(folder, files, true)?;
     files.iter().try_for_each(|(name, _)| {
