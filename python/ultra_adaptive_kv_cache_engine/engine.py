@@ -84,7 +84,7 @@ class UltraAdaptiveKVCacheEngine:
 
     Args:
         config: What is wanted of the cache. ``enabled=False`` applies to this client's requests. For each other field that is not
-            in effect on the node, the first request raises a ``UserWarning`` and :meth:`validate_configuration` has a warning.
+            in effect on the node, the first request issues a ``UserWarning`` and :meth:`validate_configuration` has a warning.
         url: The node's main door. Without it ``ULTRAKV_URL`` counts, and else ``http://127.0.0.1:7800``.
         token: Sent as ``Authorization: Bearer``; needed wherever the node asks for one.
         service: For which service the requests are; the token's own without it, or ``default``.
@@ -258,6 +258,8 @@ class UltraAdaptiveKVCacheEngine:
         except EngineError as error:
             messages = [f"config could not be compared with the node's settings: {error}"]
         self._is_compared = True
+        if self.config.enable_persistence:
+            messages.append("enable_persistence is not built yet: the cache lives in memory and starts cold after a restart")
         for message in messages:
             _warnings.warn(message, stacklevel=3)
 
