@@ -151,8 +151,10 @@ async fn an_expired_certificate_shows_in_the_metrics_and_as_a_warning() {
     assert!(metrics.contains(sample), "{metrics}");
     let (status, ready) = json(fixture.admin(Method::GET, "/readyz?verbose")).await;
     assert_eq!(status, 200);
-    assert_eq!(ready["warnings"][0]["code"], "certs_expired");
-    assert_eq!(ready["warnings"][0]["key"], "http.tls_cert");
+    let warnings = ready["warnings"].as_array().expect("a list");
+    let warning = warnings.last().expect("a warning");
+    assert_eq!(warning["code"], "certs_expired");
+    assert_eq!(warning["key"], "http.tls_cert");
 }
 
 #[tokio::test]
