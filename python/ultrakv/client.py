@@ -32,7 +32,9 @@ _PENDING_CALLS_MAX = 4096
 # A node gets `response_timeout` again for each so many keys that it locates.
 _KEYS_PER_TIMEOUT = 8192
 # A node serves a connection on one core, so a large transfer through shared memory uses several.
-_STRIPES_MAX = min(os.cpu_count() or 1, 4)
+# A store keeps two cores busy for each, because the client hashes while the node copies.
+_LOAD_STRIPES_MAX = min(os.cpu_count() or 1, 4)
+_STORE_STRIPES_MAX = min((os.cpu_count() or 1) // 2, 4)
 _STRIPE_BYTES_MIN = 8 << 20
 # Nodes place and order a chain's blocks in runs of this length. Stripes keep them whole.
 _RUN_BLOCKS = 16
@@ -277,7 +279,8 @@ class Client:
 
         if not groups:
             return
-        count = _STRIPES_MAX // len(groups) if self._may_share else 1
+        stripes_max = _STORE_STRIPES_MAX if request is Connection.store else _LOAD_STRIPES_MAX
+        count = stripes_max // len(groups) if self._may_share else 1
         first, *others = [(member, stripe) for member, blocks in groups.items() for stripe in _stripes(blocks, count)]
         futures = []
         try:
