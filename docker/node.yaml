@@ -83,7 +83,8 @@ services:
           ultrakv certs init --out /var/lib/ultrakv --cluster "$${CLUSTER}" --force
         for node in $${NODES}; do
           if [ -e "/certs/$${node}/node.key" ]; then
-            ultrakv certs renew --ca /var/lib/ultrakv --out "/certs/$${node}"
+            ultrakv certs renew --ca /var/lib/ultrakv --out "/certs/$${node}" ||
+              echo "$${node} keeps its current certificate" >&2
           else
             ultrakv certs node --ca /var/lib/ultrakv --out "/certs/$${node}" --force
           fi
