@@ -127,6 +127,8 @@ pub use policy::{
     Recipe, Setup,
 };
 pub use quota::{DomainPlace, DomainUse, EntryOwner, Quota};
-pub use shard::{BLOCKS_MAX, EntryTable, Paging, Shard, ShardConfig, ShardStats, Standing};
+pub use shard::{
+    BLOCKS_MAX, Demoted, Demotion, EntryTable, Paging, Shard, ShardConfig, ShardStats, Standing,
+};
 pub use time::Now;
 pub use tips::{Tip, Tips};

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! Reserve ──▶ pages taken, invisible ──Commit──▶ visible: forest, policy, block table
-//!    │               │ Abort, or timeout            │ evicted, removed, expired, purged
+//!    │               │ Abort, or timeout            │ evicted, demoted, removed, expired, purged
 //!    │               ▼                              ▼
 //!    └─ NoRoom      free  ◀──────────── no lease ── gone from every table
 //!                    ▲                              │ leases open
@@ -31,6 +31,7 @@ use crate::shard::room::Goal;
 use crate::time::Now;
 
 mod adopt;
+mod demote;
 mod entries;
 mod limits;
 mod listing;
@@ -44,6 +45,7 @@ mod standing;
 mod store;
 mod upkeep;
 
+pub use demote::{Demoted, Demotion};
 pub use entries::EntryTable;
 pub use paging::Paging;
 pub use standing::Standing;
@@ -162,6 +164,7 @@ pub struct Shard {
     leases: Leases,
     /// Pages of blocks that were removed while lent; freed by the last release.
     remains: BTreeMap<Holding, Remains>,
+    demoting: demote::Demoting,
     reservations: Reservations,
     entries: Entries,
     quotas: Quotas,
@@ -215,6 +218,7 @@ impl Shard {
             regions: Regions::default(),
             leases: Leases::default(),
             remains: BTreeMap::new(),
+            demoting: demote::Demoting::default(),
             reservations: Reservations::default(),
             entries: Entries::default(),
             quotas: Quotas::default(),
@@ -366,12 +370,13 @@ impl Shard {
             ..
         } = self.budget;
         let tokens_max = tokens_max.unwrap_or(u64::MAX);
-        let is_pressed = over(self.usage.bytes, bytes_max, watermark_high) > 0
-            || over(self.usage.tokens, tokens_max, watermark_high) > 0;
+        let usage = self.usage_after_demotion();
+        let is_pressed = over(usage.bytes, bytes_max, watermark_high) > 0
+            || over(usage.tokens, tokens_max, watermark_high) > 0;
         if is_pressed && (is_tick || !self.is_pressed) {
             effects.push(Effect::Pressure {
-                bytes_over: over(self.usage.bytes, bytes_max, watermark_low),
-                tokens_over: over(self.usage.tokens, tokens_max, watermark_low),
+                bytes_over: over(usage.bytes, bytes_max, watermark_low),
+                tokens_over: over(usage.tokens, tokens_max, watermark_low),
             });
         }
         self.is_pressed = is_pressed;

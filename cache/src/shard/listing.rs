@@ -37,7 +37,7 @@ impl Shard {
         }
     }
 
-    fn listed(&self, id: BlockId) -> Listed {
+    pub(super) fn listed(&self, id: BlockId) -> Listed {
         let record = &self.table.records[id.0];
         let parent = self.forest.parent(id);
         Listed {
@@ -60,11 +60,14 @@ impl Shard {
     }
 
     /// The first block of a block's run, found through the blocks between.
-    fn run_of(&self, id: BlockId) -> Option<BlockKey> {
+    pub(super) fn run_of(&self, id: BlockId) -> Option<BlockKey> {
         let mut at = id;
         for _ in 0..PLACEMENT_RUN_BLOCKS {
             if self.table.records[at.0].is_head() {
                 return Some(*self.forest.key(at));
+            }
+            if let Some(run) = self.demoting.runs.get(&at.0) {
+                return Some(*run);
             }
             at = self.forest.parent(at)?;
         }

@@ -130,6 +130,7 @@ impl Shard {
     }
 
     pub(super) fn release(&mut self, lease: LeaseId) {
+        self.demoting.release(lease);
         if let Some(claims) = self.leases.close(lease) {
             claims
                 .as_slice()

@@ -111,6 +111,18 @@ impl Shard {
         })
     }
 
+    /// The next victim among the blocks of a domain that has a quota.
+    pub(super) fn own_victim(
+        &mut self,
+        arena: ArenaId,
+        spared: Option<BlockId>,
+    ) -> Option<BlockId> {
+        let pin = spared.map(|id| self.table.records[id.0].pin());
+        let rank = || pin.map_or(Rank::Normal, rank_of);
+        let order = self.quotas.get_mut(arena)?.order.as_mut();
+        victim_sparing(order, &self.forest, None, spared, rank)
+    }
+
     /// Evicts one block or cached entry of a domain; whether there was one that may go.
     fn evict_own(
         &mut self,
@@ -118,18 +130,12 @@ impl Shard {
         spared: Option<BlockId>,
         spared_entry: Option<EntryId>,
     ) -> bool {
-        let pin = spared.map(|id| self.table.records[id.0].pin());
-        let rank = || pin.map_or(Rank::Normal, rank_of);
-        let Some(account) = self.quotas.get_mut(arena) else {
-            return false;
-        };
-        let owner = account.place.owner;
-        let order = account.order.as_mut();
-        if let Some(victim) = victim_sparing(order, &self.forest, None, spared, rank) {
+        if let Some(victim) = self.own_victim(arena, spared) {
             self.evict_victim(victim);
             return true;
         }
-        let entry = self.entries.victim_of(&owner, spared_entry);
+        let owner = self.quotas.get(arena).map(|account| account.place.owner);
+        let entry = owner.and_then(|owner| self.entries.victim_of(&owner, spared_entry));
         entry.is_some_and(|entry| {
             self.counted.entries_evicted += 1;
             self.drop_entry(entry);

@@ -77,6 +77,7 @@ impl Shard {
         let (bytes, tokens) = (self.usage.bytes, self.usage.tokens);
         self.drop_block(id, true);
         self.counted.evicted += 1;
+        self.demoting.dropped += 1;
         (bytes - self.usage.bytes, tokens - self.usage.tokens)
     }
 
@@ -122,7 +123,7 @@ impl Shard {
                     break;
                 }
             }
-            if let Some((freed_bytes, freed_tokens)) = victim.map(|id| self.evict_victim(id)) {
+            if let Some((freed_bytes, freed_tokens)) = victim.map(|id| self.demote(id)) {
                 blocks += 1;
                 bytes += freed_bytes;
                 tokens += freed_tokens;
@@ -145,6 +146,7 @@ impl Shard {
     /// Takes a block out of every table. Its history goes to its parent; its pages are free now, or with the last lease.
     pub(super) fn drop_block(&mut self, id: BlockId, is_evicted: bool) {
         self.newest.take_if(|newest| *newest == id);
+        self.demoting.runs.remove(&id.0);
         let record = self.table.records[id.0];
         let extents = self.table.extents(id, self.config.page_bytes);
         let heir = self.forest.parent(id);

@@ -1,6 +1,6 @@
 //! Block writes: reserve, commit and abort.
 
-use super::Shard;
+use super::{Demotion, Shard};
 use crate::arena::Arena;
 use crate::effect::{Effect, PutRefusal};
 use crate::event::{ArenaId, Pin, ReservationId, ReserveBlock, Ticket};
@@ -19,6 +19,8 @@ const REGION_VICTIMS_MAX: u32 = 256;
 /// Why a block gets no pages.
 pub(super) enum Denied {
     NotAdmitted,
+    /// Not yet: victims are being demoted.
+    Demoting,
     Refused(PutRefusal),
 }
 
@@ -50,6 +52,10 @@ impl Shard {
                 extents,
             },
             Err(Denied::NotAdmitted) => Effect::NotAdmitted { ticket },
+            Err(Denied::Demoting) => Effect::Refused {
+                ticket,
+                why: PutRefusal::NoRoom,
+            },
             Err(Denied::Refused(why)) => {
                 self.counted.refused += 1;
                 Effect::Refused { ticket, why }
@@ -72,6 +78,10 @@ impl Shard {
         let parent = block.parent.and_then(|parent| self.forest.find(&parent));
         let order = self.order_in(block.arena);
         let parent = parent.filter(|parent| self.order_of(*parent) == order);
+        if self.awaits_demotion(block.arena, &need, parent) {
+            self.retired.push(arena);
+            return Err(Denied::Demoting);
+        }
         self.count_working(order);
         let is_pinned = block.retain.pin != Pin::None;
         let room = self
@@ -301,6 +311,9 @@ impl Shard {
             leeway: block.retain.leeway,
         };
         self.table.put(id, &new);
+        if self.demoting.mode != Demotion::Off && self.run_of(id) != Some(block.run) {
+            self.demoting.runs.insert(id.0, block.run);
+        }
         self.payload_bytes += block.header.payload_bytes;
         self.timed_blocks += u64::from(new.expires.is_some());
         let pin = block.retain.pin;

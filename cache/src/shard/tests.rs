@@ -16,6 +16,7 @@ use crate::quota::{DomainPlace, DomainUse, EntryOwner, Quota};
 mod adopt;
 mod blocks;
 mod check;
+mod demote;
 mod entries;
 mod limits;
 mod order;
