@@ -1,6 +1,6 @@
 //! The runtime of one node: a supervision tree that runs the cache core on real devices and clocks.
 //!
-//! This crate has the actors, handles, devices, clock and restart logic. It depends on `cache` and `config`. Slots, services,
+//! This crate has the actors, handles, devices, clock and restart logic. It depends on `cache`, `config` and `disk`. Slots, services,
 //! protocols and models belong to higher crates.
 //!
 //! ```text
@@ -8,7 +8,8 @@
 //!   ├─ cache                  CacheSupervisor
 //!   │  ├─ shard-0 .. shard-n  ShardActor     one cache::Shard and its device each
 //!   │  ├─ eviction            EvictionActor  headroom, expiry, statistics
-//!   │  └─ prefetch            PrefetchActor  fetches remote blocks before they are requested
+//!   │  ├─ prefetch            PrefetchActor  fetches remote blocks before they are requested
+//!   │  └─ persistence         PersistenceActor  writes evicted blocks to disk, if that is enabled
 //!   ├─ cluster ...            attached by the `cluster` crate
 //!   └─ gateway ...            attached by the `gateway` crate
 //!   CacheHandle ── permit ── deadline ── one message per shard ──► ShardActor
@@ -27,6 +28,7 @@ mod guest;
 mod handle;
 mod node;
 mod patience;
+mod persistence;
 mod placement;
 pub mod plan;
 mod prefetch;
@@ -49,11 +51,13 @@ pub use handle::{
 };
 pub use node::{Node, StartError, StopReason};
 pub use patience::{OutOfPatience, Patience, Wait};
+pub use persistence::Disk;
 pub use plan::{NodePlan, UnknownPolicy};
 pub use prefetch::{
     PrefetchHandle, PrefetchReport, PrefetchSink, SourceReport as PrefetchSourceReport, Whereabouts,
 };
 pub use shard::{ArenaPurge, BlockLease, BlockPage, LeasedBlock, PolicyReport, ShardReport};
 pub use supervise::{ActorInfo, ActorState, ChildSpec};
+pub use ultrakv_disk::{OpenError as DiskError, Report as DiskReport, Status as DiskStatus};
 pub use ultrakv_wire::{BootId, DomainTag, Entropy, EntropyError, hex_id};
 pub use watcher::BlockWatcher;

@@ -13,7 +13,8 @@ use crate::clock::{Clock, Deadline};
 #[cfg(any(test, feature = "chaos"))]
 use crate::eviction::EvictionMsg;
 use crate::eviction::{EvictionActor, EvictionPort};
-use crate::handle::NodeLimits;
+use crate::handle::{DiskTier, NodeLimits};
+use crate::persistence::PersistenceActor;
 use crate::placement::Placement;
 use crate::plan::NodePlan;
 #[cfg(any(test, feature = "chaos"))]
@@ -26,7 +27,7 @@ use crate::shrinker::Shrinker;
 use crate::supervise::{
     ActorInfo, ActorState, ChildSpec, Family, Supervisor, SupervisorMsg, Tree, Upbringing,
 };
-use crate::{BootId, CacheHandle, Coder, Entropy, EntropyError, telemetry};
+use crate::{BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, telemetry};
 
 /// The root's path in the tree.
 const ROOT: &str = "node";
@@ -83,6 +84,14 @@ impl Node {
     /// # Errors
     /// When the plan is empty, the machine has no randomness, or an actor does not start.
     pub async fn start(plan: NodePlan) -> Result<Self, StartError> {
+        Self::start_with(plan, None).await
+    }
+
+    /// As [`Node::start`], with a disk tier and its persistence actor.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub async fn start_with(mut plan: NodePlan, disk: Option<Disk>) -> Result<Self, StartError> {
         if plan.devices.is_empty() {
             return Err(StartError::NoDevice);
         }
@@ -95,7 +104,13 @@ impl Node {
             entropy: plan.entropy.clone(),
             limit: plan.restarts,
         };
-        let (cache, branch) = cache_branch(&plan);
+        if let Some(disk) = &disk {
+            plan.leave_room_for_demotion();
+            if let Some(watcher) = plan.watcher.clone() {
+                disk.announce_to(watcher, plan.devices.len(), boot_id);
+            }
+        }
+        let (cache, branch) = cache_branch(&plan, disk);
 
         let upbringing = Upbringing {
             path: ROOT.to_owned(),
@@ -244,7 +259,7 @@ impl std::fmt::Debug for Node {
 }
 
 /// The cache's handle, and the branch that keeps it alive.
-fn cache_branch(plan: &NodePlan) -> (CacheHandle, ChildSpec) {
+fn cache_branch(plan: &NodePlan, disk: Option<Disk>) -> (CacheHandle, ChildSpec) {
     let arenas = Arc::new(Arenas::default());
     let guests = Arc::new(OnceLock::new());
     let eviction = Arc::new(EvictionPort::default());
@@ -265,6 +280,7 @@ fn cache_branch(plan: &NodePlan) -> (CacheHandle, ChildSpec) {
                 eviction: Arc::clone(&eviction),
                 prefetch: Arc::clone(&prefetch),
                 watcher: plan.watcher.clone(),
+                disk: disk.clone(),
                 guests: Arc::clone(&guests),
             };
             let name = format!("shard-{}", port.index);
@@ -293,6 +309,12 @@ fn cache_branch(plan: &NodePlan) -> (CacheHandle, ChildSpec) {
         (actor.clone(), ())
     }));
 
+    children.extend(disk.clone().map(|disk| {
+        ChildSpec::actor("persistence", "PersistenceActor", move |_| {
+            (PersistenceActor(disk.clone()), ())
+        })
+    }));
+
     let placement = Placement::new(&plan.weights());
     let limits = NodeLimits::new(plan.budget, plan.weights(), plan.page_bytes);
     let prefetch = PrefetchHandle::new(prefetch);
@@ -302,6 +324,7 @@ fn cache_branch(plan: &NodePlan) -> (CacheHandle, ChildSpec) {
         coder,
         (arenas, guests),
         prefetch,
+        disk.map(|disk| DiskTier::new(disk, plan.prefetch.config.read_ahead_blocks_max)),
     );
     let branch = ChildSpec::supervisor("cache", "CacheSupervisor", children);
     (handle, branch)

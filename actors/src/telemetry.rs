@@ -220,3 +220,9 @@ pub(crate) fn restarted(kind: &'static str) {
 pub(crate) fn tier_failed(shard: usize, code: &'static str) {
     metrics::counter!(TIER_ERRORS, "shard" => shard.to_string(), "code" => code).increment(1);
 }
+
+/// A figure as gauges hold it.
+#[expect(clippy::as_conversions, reason = "a gauge may round above 2^53")]
+pub(crate) const fn float(figure: u64) -> f64 {
+    figure as f64
+}

@@ -13,6 +13,7 @@
 //!
 //! A block's checksum is verified on arrival, so a corrupt block is never returned. Any doubt is a miss.
 
+mod delete;
 mod direct;
 mod environment;
 mod feed;

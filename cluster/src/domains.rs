@@ -153,6 +153,14 @@ impl Domains {
             .map(|(tag, _)| *tag)
     }
 
+    /// The domain of every arena of this node.
+    pub(crate) fn tags(&self) -> BTreeMap<ArenaId, DomainTag> {
+        self.arenas
+            .iter()
+            .map(|(tag, arena)| (*arena, *tag))
+            .collect()
+    }
+
     /// Domains of the past: what is stored under them can be named by nobody.
     pub(crate) fn retired(&self) -> Vec<DomainTag> {
         let mut retired = Vec::new();

@@ -30,6 +30,9 @@ use crate::start::control::ControlRuntime;
 use crate::start::plan::ClusterPlan;
 use crate::start::{self, ClusterStartError};
 
+/// How long a start waits for the disk tier. A larger one loads while the node serves.
+const DISK_WITHIN: Duration = Duration::from_secs(2);
+
 /// Everything the doors may use; cheap to clone.
 #[derive(Clone)]
 pub struct ClusterHandle {
@@ -73,8 +76,11 @@ impl ClusterHandle {
         let mut changes = directed.consensus.changes();
         loop {
             let waits = matches!(*phase.borrow_and_update(), Phase::Waiting | Phase::Left);
-            if waits || self.is_settled() {
+            if waits {
                 return;
+            }
+            if self.is_settled() {
+                return self.await_disk().await;
             }
             let left = directed.clock.remaining(deadline);
             if left.is_zero() {
@@ -88,6 +94,23 @@ impl ClusterHandle {
                 _ = changes.changed() => {}
                 () = tokio::time::sleep(left.min(Duration::from_millis(50))) => {}
             }
+        }
+    }
+
+    /// Gives the disk tier a moment to load and to be listed, so that a restarted node is usually warm when it reports ready.
+    async fn await_disk(&self) {
+        let Some(disk) = self.cache().disk() else {
+            return;
+        };
+        let (clock, reports) = (self.clock(), self.inner.plan.reports.as_ref());
+        let deadline = clock.deadline(DISK_WITHIN);
+        let mut changes = self.inner.directed.consensus.changes();
+        let _still_loading = disk.loaded(deadline).await;
+        while reports.is_some_and(|reports| !reports.is_disk_listed())
+            && !deadline.passed(clock.now())
+        {
+            let _no_change =
+                tokio::time::timeout(Duration::from_millis(10), changes.changed()).await;
         }
     }
 
@@ -275,19 +298,6 @@ impl ClusterHandle {
             .blocks
             .expect(domain, addresses, ms, deadline)
             .await
-    }
-
-    /// Drops blocks, wherever they are; answers how many there were.
-    ///
-    /// # Errors
-    /// When no answer came.
-    pub async fn remove(
-        &self,
-        domain: &Domain,
-        addresses: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<usize, RequestError> {
-        self.inner.blocks.remove(domain, addresses, deadline).await
     }
 
     /// An entry.

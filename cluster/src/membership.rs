@@ -6,6 +6,7 @@
 //! a lost one. It is never on the request path.
 
 mod bootstrap;
+mod disk;
 mod join;
 pub(crate) mod layout;
 mod pins;
@@ -19,6 +20,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bootstrap::InitialMembers;
+pub(crate) use disk::FoundDisk;
 pub(crate) use join::{Origin, Phase};
 use parking_lot::Mutex;
 use pins::PinKeeper;
@@ -90,6 +92,10 @@ pub(crate) struct ReconcilerShared {
     pub(crate) purged: Mutex<BTreeMap<(String, u64), Purged>>,
     /// What purges have yet to free here.
     pub(crate) leftovers: Mutex<Leftovers>,
+    /// What the last run saved in the disk tier.
+    pub(crate) disk: FoundDisk,
+    /// Held while that state is saved again.
+    pub(crate) saving: tokio::sync::Mutex<()>,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
 }
@@ -117,6 +123,8 @@ struct Reconciler {
     settled: Option<u64>,
     /// Who looks after pins.
     keeper: PinKeeper,
+    /// Loads the disk tier or applies deletions; at most one at a time.
+    disk_task: Option<JoinHandle<()>>,
 }
 
 /// Takes turns until consensus has stopped for good.
@@ -134,6 +142,7 @@ pub(crate) async fn run(directed: Arc<ReconcilerShared>) -> Failed {
         members_revision: None,
         settled: None,
         keeper: PinKeeper::default(),
+        disk_task: None,
     };
     let mut due = tokio::time::interval(TURN_EVERY);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -179,6 +188,7 @@ impl Reconciler {
             return;
         }
         self.follow_domains(&view);
+        self.follow_disk(&view);
         self.directed.follow_quotas(&view);
         self.follow_pins(&view);
         self.follow_slots(&view).await;

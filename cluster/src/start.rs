@@ -7,6 +7,7 @@ mod check;
 pub(crate) mod control;
 mod monitor;
 pub(crate) mod plan;
+mod rebalancing;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -15,13 +16,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
 use ultrakv_actors::{ChildSpec, EntropyError, Node, StartError};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
 use ultrakv_cluster_protocol::metadata::{
-    Addresses, COMMANDS_VERSION, Command, JobId, MemberCapacity, MemberJoin, VersionRange,
+    Addresses, COMMANDS_VERSION, MemberCapacity, MemberJoin, VersionRange,
 };
-use ultrakv_cluster_protocol::rebalance::{Steward, StewardRules, StewardWorld};
 use ultrakv_cluster_raft::tenure::{TenureCell, TenurePlan, Tenures};
 use ultrakv_cluster_raft::{
     self, Consensus, ConsensusError, ConsensusPlan, RaftTiming, SnapshotRules, Storage, VoterRules,
@@ -41,8 +40,8 @@ use crate::handle::{ClusterHandle, Inner};
 use crate::membership;
 use crate::membership::layout::ClusterView;
 use crate::membership::proposals::{Records, SlotProposals};
-use crate::membership::worker::{Failed, duty};
-use crate::membership::{Origin, Phase, ReconcilerShared};
+use crate::membership::worker::duty;
+use crate::membership::{FoundDisk, Origin, Phase, ReconcilerShared};
 use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::{Handlers, NoPeers, Transports};
 use crate::rate::Rates;
@@ -55,14 +54,6 @@ use crate::throttle::Throttle;
 const ENTER_WITHIN: Duration = Duration::from_secs(20);
 /// The directory of a cluster of one, whose blocks nobody else asks for.
 const DIRECTORY_BYTES_ALONE: u64 = 0;
-/// The leader looks after the cluster at least this often.
-const STEWARD_EVERY: Duration = Duration::from_millis(250);
-/// Between two of its looks, so that a burst of changes is taken in together: a look visits every slot, and while slots move
-/// every few milliseconds bring a change. Nobody waits for one.
-const STEWARD_REST: Duration = Duration::from_millis(100);
-/// The time for having what it decides agreed on.
-const STEWARD_WITHIN: Duration = Duration::from_secs(2);
-
 /// How long a question waits for a failover, in longest election timeouts: one takes about four.
 const FAILOVER_ELECTIONS: u32 = 6;
 
@@ -192,22 +183,11 @@ pub(crate) async fn start(
     let cluster_name = outside.cluster_name.as_ref().map(ToString::to_string);
     let directed = Arc::new(ReconcilerShared {
         mesh,
+        disk: find_disk(&plan, node)?,
         ..directed(&plan, node, outside, host, surroundings, mover)
     });
-    let mut children = vec![
-        proposing(&consensus, &proposals),
-        stewarding(&plan, node, &directed),
-    ];
-    // Only where there are others is anybody told of blocks.
-    if directed.mover.is_some() {
-        children.push(parts.reporting());
-    }
-    children.extend(directed.mover.as_ref().map(BlockMover::child));
-    children.extend(directed.mesh.as_ref().map(Mesh::spec));
-    children.extend(monitor::child(&plan, &directed));
-    children.push(directing(&directed));
-    let family = ChildSpec::supervisor("cluster", "ClusterSupervisor", children);
-    node.attach(family).await?;
+    node.attach(branch(&plan, node, &directed, &parts, &proposals))
+        .await?;
     let blocks = parts.router();
     // Alone there is nobody to fetch from.
     if directed.mover.is_some() {
@@ -228,6 +208,37 @@ pub(crate) async fn start(
     });
     handle.settle_in(ENTER_WITHIN).await;
     Ok(handle)
+}
+
+/// The cluster's branch of the supervision tree.
+fn branch(
+    plan: &ClusterPlan,
+    node: &Node,
+    directed: &Arc<ReconcilerShared>,
+    parts: &BlockParts,
+    proposals: &Arc<SlotProposals>,
+) -> ChildSpec {
+    let mut children = vec![
+        proposing(&directed.consensus, proposals),
+        rebalancing::child(plan, node, directed),
+    ];
+    // Only where there are others is anybody told of blocks.
+    if directed.mover.is_some() {
+        children.push(parts.reporting());
+    }
+    children.extend(directed.mover.as_ref().map(BlockMover::child));
+    children.extend(directed.mesh.as_ref().map(Mesh::spec));
+    children.extend(monitor::child(plan, directed));
+    children.push(directing(directed));
+    ChildSpec::supervisor("cluster", "ClusterSupervisor", children)
+}
+
+fn find_disk(plan: &ClusterPlan, node: &Node) -> Result<FoundDisk, ClusterStartError> {
+    let data = plan.member.as_ref().map(|member| member.data.as_path());
+    FoundDisk::read(&node.cache(), data, node.boot_id()).map_err(|source| ClusterStartError::Data {
+        path: data.map(Path::to_owned).unwrap_or_default(),
+        source,
+    })
 }
 
 /// The control plane of a node: its threads, network, Raft, tenures and rate limiter.
@@ -380,6 +391,8 @@ fn directed(
         stepping_aside: watch::Sender::new(false),
         purged: Mutex::default(),
         leftovers: Mutex::default(),
+        disk: FoundDisk::default(),
+        saving: tokio::sync::Mutex::default(),
         clock: node.clock().clone(),
         entropy: node.entropy().clone(),
     }
@@ -581,83 +594,4 @@ fn directing(directed: &Arc<ReconcilerShared>) -> ChildSpec {
     duty("membership", "MembershipActor", move || {
         membership::run(Arc::clone(&directed))
     })
-}
-
-fn stewarding(plan: &ClusterPlan, node: &Node, directed: &Arc<ReconcilerShared>) -> ChildSpec {
-    let rules = plan
-        .member
-        .as_ref()
-        .map_or_else(StewardRules::default, |member| member.steward);
-    let (node, directed) = (node.clone(), Arc::clone(directed));
-    duty("rebalance", "RebalanceActor", move || {
-        steward(rules, node.clone(), Arc::clone(&directed))
-    })
-}
-
-/// Looks after the cluster while this node leads it.
-async fn steward(rules: StewardRules, node: Node, directed: Arc<ReconcilerShared>) -> Failed {
-    let consensus = &directed.consensus;
-    let mut changes = consensus.changes();
-    let mut present: Option<(u64, Steward)> = None;
-    let mut due = tokio::time::interval(STEWARD_EVERY);
-    due.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut seen = None;
-    loop {
-        tokio::time::sleep(STEWARD_REST).await;
-        let is_due = tokio::select! {
-            biased;
-            _ = due.tick() => true,
-            _ = changes.changed() => false,
-        };
-        let revision = Some(consensus.view().revision());
-        // The directory's records, which change all the time, are none of its business.
-        if !is_due && seen == revision {
-            continue;
-        }
-        seen = revision;
-        if directed.awaits_initial_members() {
-            continue;
-        }
-        let Some(term) = consensus.leading() else {
-            present = None;
-            continue;
-        };
-        let mut steward = match present.take() {
-            Some((known, steward)) if known == term => steward,
-            _ => Steward::new(rules),
-        };
-        let (node, at) = (node.clone(), consensus.clone());
-        // A look visits every slot, and the death of a node asks for a plan of all of them: no request may wait for that.
-        let looked = tokio::task::spawn_blocking(move || {
-            let commands = see_to(&mut steward, &node, &at);
-            (steward, commands)
-        });
-        let (mut steward, commands) = match looked.await {
-            Ok(looked) => looked,
-            Err(error) => return format!("the rebalancer's planning task failed: {error}"),
-        };
-        if !commands.is_empty() {
-            let deadline = consensus.clock().deadline(STEWARD_WITHIN);
-            if let Err(error) = consensus.propose(commands, deadline).await {
-                tracing::debug!(%error, "failed to commit the rebalancer's commands; planning again");
-                steward.plan_again();
-            }
-        }
-        present = Some((term, steward));
-    }
-}
-
-/// One look of the leader after the cluster.
-fn see_to(steward: &mut Steward, node: &Node, consensus: &Consensus) -> Vec<Command> {
-    let mut draw = || {
-        // Without randomness there is no id of its own, and the metadata refuses what has another job's.
-        let drawn = node.entropy().draw().unwrap_or_default();
-        JobId(u128::from_le_bytes(drawn))
-    };
-    let mut world = StewardWorld {
-        now: consensus.clock().now(),
-        unix_ms: consensus.clock().unix().0,
-        draw: &mut draw,
-    };
-    steward.decide(&consensus.view(), &mut world)
 }

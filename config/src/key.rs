@@ -6,6 +6,7 @@ mod cluster;
 mod documented;
 mod doors;
 mod ours;
+mod persistence;
 mod service;
 mod target;
 mod variables;
@@ -86,6 +87,7 @@ pub(crate) fn file_keys() -> impl Iterator<Item = &'static Key> {
         .iter()
         .chain(doors::KEYS)
         .chain(cluster::KEYS)
+        .chain(persistence::KEYS)
         .chain(documented::KEYS)
 }
 
@@ -95,6 +97,7 @@ pub(crate) fn settings() -> impl Iterator<Item = &'static Key> {
         .iter()
         .chain(doors::KEYS)
         .chain(cluster::KEYS)
+        .chain(persistence::KEYS)
         .filter(|key| matches!(key.meaning, Meaning::Setting { .. }))
 }
 

@@ -39,9 +39,9 @@ pub use settings::{
     ADMIN_SERVICE, AuditSettings, AuthSettings, BinarySettings, BlockEncoding, CacheSettings,
     ClusterSettings, DEFAULT_SERVICE, Devices, DoorSettings, ERROR_PPM_DEFAULT, EncodingSettings,
     KvDtype, LimitSettings, LogFormat, LogSettings, ModelSettings, ModelSource, NodeSettings,
-    OutboundSettings, ProcessSettings, Rung, ServiceDoorSettings, ServiceSettings, ServiceStorage,
-    Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings, WAIT_MAX_DEFAULT,
-    WEIGHT_DEFAULT,
+    OutboundSettings, PersistenceSettings, ProcessSettings, Rung, ServiceDoorSettings,
+    ServiceSettings, ServiceStorage, Settings, Strategy, StrategyOptions, TargetSettings,
+    TlsSettings, WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
 };
 pub use settle::{Loaded, ShapeHints};
 pub use show::{Effective, effective, to_yaml};

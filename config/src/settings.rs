@@ -16,6 +16,7 @@ mod doors;
 mod encoding;
 mod options;
 mod outbound;
+mod persistence;
 mod service;
 
 pub use cluster::ClusterSettings;
@@ -24,6 +25,7 @@ pub use encoding::{BlockEncoding, ERROR_PPM_DEFAULT, EncodingSettings, Rung, Ser
 pub use options::StrategyOptions;
 pub(crate) use options::{millionths, share};
 pub use outbound::{OutboundSettings, TargetSettings};
+pub use persistence::PersistenceSettings;
 pub use service::{ServiceDoorSettings, ServiceSettings};
 
 /// Bytes in one mebibyte.
@@ -57,6 +59,8 @@ pub struct Settings {
     pub cluster: ClusterSettings,
     /// How much is cached, where, and what goes first.
     pub cache: CacheSettings,
+    /// The disk tier.
+    pub persistence: PersistenceSettings,
     /// Which model answers.
     pub model: ModelSettings,
     /// How requests are run.
@@ -365,6 +369,7 @@ impl Default for Settings {
             http: DoorSettings::plain(ports::loopback(ports::HTTP)),
             admin: DoorSettings::plain(ports::loopback(ports::ADMIN)),
             binary: BinarySettings::default(),
+            persistence: PersistenceSettings::default(),
             cluster: ClusterSettings::default(),
             cache: CacheSettings::default(),
             model: ModelSettings::default(),

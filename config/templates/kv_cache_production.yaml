@@ -46,7 +46,7 @@ kv_cache:
   # device: cuda
   # use_cuda: true
 
-  # Not yet: persistence across restarts.
+  # Evicted blocks go to disk, and blocks outlast a restart. Each node needs its own folder.
   enable_persistence: true
   persistence_path: /data/kv_cache
 

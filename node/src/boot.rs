@@ -1,4 +1,4 @@
-//! Node startup, in dependency order: settings, log, addresses, model, actors, cluster, listeners.
+//! Node startup, in dependency order: settings, log, addresses, disk, model, actors, cluster, listeners.
 //!
 //! Addresses are bound first, and a member's certificates, ports and directories are checked, so that errors are reported
 //! before the model loads. No request is accepted until everything behind the listeners works.
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use metrics_exporter_prometheus::PrometheusHandle;
-use ultrakv_actors::{Clock, Node, NodePlan};
+use ultrakv_actors::{Clock, Disk, DiskError, Node, NodePlan};
 use ultrakv_cache::Dtype;
 use ultrakv_cluster::{ClusterHandle, ClusterPlan, ClusterStartError};
 use ultrakv_config::{
@@ -35,12 +35,18 @@ pub(crate) struct Running {
 }
 
 /// Brings a node up. On an error, what was already up goes down with the process.
-pub(crate) async fn boot(loaded: Loaded, recorded: PrometheusHandle) -> Result<Running, Failure> {
+pub(crate) async fn boot(
+    mut loaded: Loaded,
+    recorded: PrometheusHandle,
+) -> Result<Running, Failure> {
     let held = ultrakv_gateway::hold(&loaded.settings).map_err(|error| closed(&error))?;
     let cluster_plan = ClusterPlan::from_settings(&loaded.settings, VERSION);
     let cluster_plan = cluster_plan.advertising(&loaded.settings, held.http());
-    let checked = cluster_plan.check(&Clock::machine());
-    checked.map_err(|error| unclustered(&error))?;
+    let clock = Clock::machine();
+    cluster_plan
+        .check(&clock)
+        .map_err(|error| unclustered(&error))?;
+    let disk = disk(&mut loaded, &clock)?;
     let engine = model(&loaded.settings).await?;
     let budgets = engine
         .as_ref()
@@ -56,19 +62,10 @@ pub(crate) async fn boot(loaded: Loaded, recorded: PrometheusHandle) -> Result<R
         ..
     } = loaded;
     warnings.extend(budgets.into_iter().flatten().chain(beyond_memory));
-    for warning in &warnings {
-        let Warning {
-            code,
-            key,
-            origin,
-            message,
-            ..
-        } = warning;
-        tracing::warn!(code, key, %origin, "{message}");
-    }
+    warnings.iter().for_each(log_warning);
 
     let mut plan = plan(&settings, engine.as_ref())?;
-    let clock = plan.clock.clone();
+    plan.clock = clock.clone();
     // Only a member's blocks are asked for by others, so only it tells of them.
     let reports = settings
         .cluster
@@ -78,7 +75,7 @@ pub(crate) async fn boot(loaded: Loaded, recorded: PrometheusHandle) -> Result<R
         let watcher = Arc::clone(reports);
         plan.watcher = Some(watcher);
     }
-    let node = Node::start(plan)
+    let node = Node::start_with(plan, disk)
         .await
         .map_err(|error| Failure::caused("starting the actors", &error))?;
     let plan = ClusterPlan {
@@ -106,6 +103,50 @@ pub(crate) async fn boot(loaded: Loaded, recorded: PrometheusHandle) -> Result<R
         node,
         clock,
     })
+}
+
+fn log_warning(warning: &Warning) {
+    let Warning {
+        code,
+        key,
+        origin,
+        message,
+        ..
+    } = warning;
+    tracing::warn!(code, key, %origin, "{message}");
+}
+
+/// Opens the disk tier. A folder that cannot be used costs only the tier, but one in a newer format stops the start.
+fn disk(loaded: &mut Loaded, clock: &Clock) -> Result<Option<Disk>, Failure> {
+    const KEY: &str = "persistence.path";
+    let settings = &loaded.settings;
+    let Some(path) = settings.persistence_path() else {
+        return Ok(None);
+    };
+    let (bytes_max, folder) = (settings.persistence.bytes_max, path.display());
+    match Disk::open(&path, bytes_max, settings.cache.bytes_max, clock.clone()) {
+        Ok(disk) => Ok(Some(disk)),
+        Err(error @ DiskError::Newer { .. }) => {
+            Err(Failure::caused(&format!("opening {folder}"), &error)
+                .code("persistence_newer")
+                .hint("run the newer binary again, or set persistence.path to an empty folder"))
+        }
+        Err(error) => {
+            loaded.warnings.push(Warning {
+                code: "persistence_unavailable",
+                key: KEY.to_owned(),
+                origin: loaded.origins.get(KEY).cloned().unwrap_or(Origin::Default),
+                message: format!(
+                    "{folder} cannot be used, so blocks are cached in memory only: {error}"
+                ),
+                hint: Some(
+                    "name a folder that this user can write and no other node uses, and restart"
+                        .to_owned(),
+                ),
+            });
+            Ok(None)
+        }
+    }
 }
 
 /// Why the node has no part in a cluster.

@@ -2,7 +2,7 @@
 //!
 //! The node first reports not ready. A member then hands over its slots while the listeners are still open, so that every
 //! request is served or forwarded. Once load balancers have had time to notice, it stops accepting connections, finishes the
-//! requests in progress and stops the actors. A second signal exits at once.
+//! requests in progress, writes memory to the disk tier and stops the actors. A second signal exits at once.
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(crate) struct Grace {
     pub(crate) notice: Duration,
     /// Handing slots over to other members.
     pub(crate) hand_over: Duration,
-    /// Finishing the requests that have begun.
+    /// Finishing the requests that have begun, and writing memory to disk.
     pub(crate) finish: Duration,
 }
 
@@ -124,8 +124,12 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
     }
     // Whoever spreads requests sends them here until it has looked at `/readyz` again.
     notice.await;
-    let finished = gateway.shutdown(clock.deadline(grace.finish)).await;
+    let deadline = clock.deadline(grace.finish);
+    let finished = gateway.shutdown(deadline).await;
     cluster.shut_down(clock.deadline(ACTORS_WITHIN)).await;
+    if let Err(error) = node.cache().persist(deadline).await {
+        tracing::warn!(%error, "not every block in memory was written to disk; raise limits.shutdown_timeout");
+    }
     let clean = node.stop(clock.deadline(ACTORS_WITHIN)).await;
     let seconds = stopwatch.elapsed().as_secs_f64();
     if finished && clean {

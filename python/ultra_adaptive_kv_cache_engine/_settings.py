@@ -18,6 +18,7 @@ _NODE_SETTINGS = {
     "quantization_bits": "cache.quantization_bits",
     "enable_prefetch": "cache.prefetch",
     "prefetch_size": "cache.prefetch_blocks",
+    "enable_persistence": "persistence.enabled",
 }
 _STRATEGY_FIELDS = ("cache_strategy", "use_compression", "compression_ratio", "use_quantization", "quantization_bits", "prefetch_size")
 _RUN_TIME_FIELDS = ("max_tokens", "max_memory_mb", *_STRATEGY_FIELDS)
@@ -65,4 +66,6 @@ def differences(wanted: Mapping[str, Any], actual: Mapping[str, Any], *, is_appl
             remedy = ", or pass admin_url to apply it now" if name in _RUN_TIME_FIELDS and not is_applied else ""
             found = f"{name} is {'not set' if value is None else value} on the node, not {wanted[name]}"
             messages.append(f"{found}: set {setting} and restart the node{remedy}")
+    if "persistence_path" in wanted:
+        messages.append("persistence_path cannot be changed or compared from a client: set persistence.path on the node")
     return messages

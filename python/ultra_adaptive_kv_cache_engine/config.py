@@ -61,9 +61,9 @@ class KVCacheConfig:
     prefetch_size: int | None = None
     """Blocks read ahead, at most."""
     enable_persistence: bool | None = None
-    """Whether the cache outlives the node. Not built yet: a node says so and starts cold."""
+    """Whether evicted blocks go to disk, and blocks outlast a restart."""
     persistence_path: str | None = None
-    """Where it would lie."""
+    """The folder for them."""
 
     def __post_init__(self) -> None:
         if self.cache_strategy is not None:
@@ -99,7 +99,5 @@ class KVCacheConfig:
         """What a node would start with, and not as one may expect."""
         if self.max_tokens is not None and 128 <= self.max_tokens < 512:
             yield f"max_tokens of {self.max_tokens} keeps hardly one prompt"
-        if self.enable_persistence:
-            yield "enable_persistence is not built yet: the cache lives in memory and starts cold after a restart"
         if not self.enabled:
             yield "enabled is off: nothing is cached"

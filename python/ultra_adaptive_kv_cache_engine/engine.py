@@ -258,17 +258,15 @@ class UltraAdaptiveKVCacheEngine:
         except EngineError as error:
             messages = [f"config could not be compared with the node's settings: {error}"]
         self._is_compared = True
-        if self.config.enable_persistence:
-            messages.append("enable_persistence is not built yet: the cache lives in memory and starts cold after a restart")
         for message in messages:
             _warnings.warn(message, stacklevel=3)
 
     @staticmethod
     def _not_built(what: str) -> NoReturn:
         raise NotBuiltError(
-            "not_built", f"the cache cannot be saved yet; {what}",
-            "it lives in memory; with three nodes, entries survive the loss of any one, "
-            "but cached blocks do only if cluster.block_copies is 2 or more (the default is 1)")
+            "not_built", f"backups are not built yet; {what}",
+            "with persistence.enabled, a node keeps its blocks across restarts; with three nodes, entries survive the loss of "
+            "any one, but cached blocks do only if cluster.block_copies is 2 or more (the default is 1)")
 
     def _ask(self, method: str, path: str, body: object = None, *, unwell: int | None = None) -> Any:
         """The parsed answer; of failures only that with the status ``unwell``."""

@@ -18,7 +18,8 @@ const ARROWS: &[(&str, &str)] = &[
     ("lab", "cache model"),
     ("services", ""),
     ("wire", ""),
-    ("actors", "cache config wire"),
+    ("disk", "cache wire"),
+    ("actors", "cache config disk wire"),
     ("cluster/protocol", "cache config wire"),
     ("cluster/transport", "actors wire"),
     (

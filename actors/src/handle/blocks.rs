@@ -20,6 +20,10 @@ impl CacheHandle {
         chain: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
+        if self.disk().is_some() {
+            let is_here = self.contains(chain, deadline).await?;
+            return Ok(is_here.into_iter().take_while(|is| *is).count());
+        }
         let parts = self.parts(chain);
         let asks = parts.iter().map(|part| async {
             let shard = self.shard(part.shard)?;
@@ -49,7 +53,7 @@ impl CacheHandle {
             .map(whole)
     }
 
-    /// As [`CacheHandle::get`], for whoever only wants to know of them or to keep them: it counts as no use.
+    /// Those of these blocks that are in memory, for whoever only wants to know of them or to keep them: it counts as no use.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -59,16 +63,49 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        self.lend(domain, addresses, false, deadline)
+        self.lend_resident(domain, addresses, false, deadline)
             .await
             .map(whole)
     }
 
-    /// Which of these blocks are here. It leases nothing and counts as no use.
+    /// As [`CacheHandle::get`], for copying blocks elsewhere: it counts as no use, and promotes nothing from disk.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
+    pub async fn peek(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
+        let mut leases = self
+            .lend_resident(domain, addresses, false, deadline)
+            .await?;
+        self.read_missing(domain, addresses, &mut leases, deadline)
+            .await?;
+        Ok(whole(leases))
+    }
+
+    /// Which of these blocks are here, in memory or on disk. It leases nothing and counts as no use.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
     pub async fn contains(
+        &self,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<bool>, RequestError> {
+        // Memory first: a block that is demoted in between is found on disk, and a promoted one stays there.
+        let mut is_here = self.are_resident(addresses, deadline).await?;
+        if let Some(disk) = self.disk() {
+            for (is_here, address) in is_here.iter_mut().zip(addresses) {
+                *is_here = *is_here || disk.find(&address.key).is_some();
+            }
+        }
+        Ok(is_here)
+    }
+
+    pub(super) async fn are_resident(
         &self,
         addresses: &[BlockAddress],
         deadline: Deadline,
@@ -84,11 +121,33 @@ impl CacheHandle {
         Ok(in_order(&parts, answers, false))
     }
 
-    /// As [`CacheHandle::get`] if `is_use`, else as [`CacheHandle::hold`], without copying blocks that lie in several extents.
+    /// As [`CacheHandle::get`], without copying blocks that lie in several extents. Unless `is_use`, the policy in memory does not
+    /// hear of it.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
     pub async fn lend(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        is_use: bool,
+        deadline: Deadline,
+    ) -> Result<Vec<Option<BlockLease>>, RequestError> {
+        let mut leases = self
+            .lend_resident(domain, addresses, is_use, deadline)
+            .await?;
+        let from_disk = self
+            .read_missing(domain, addresses, &mut leases, deadline)
+            .await?;
+        self.promote_later(*domain, from_disk);
+        Ok(leases)
+    }
+
+    /// As [`CacheHandle::lend`], from memory only.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
+    pub async fn lend_resident(
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
@@ -136,11 +195,17 @@ impl CacheHandle {
                 .await?;
             Ok::<_, RequestError>(held)
         });
-        let answers = try_join_all(asks).await?;
-        Ok(in_order(&parts, answers, false))
+        let mut held = in_order(&parts, try_join_all(asks).await?, false);
+        if let Some(disk) = self.disk() {
+            for (is_held, address) in held.iter_mut().zip(addresses) {
+                *is_held = *is_held || disk.holds(domain, &address.key, true);
+            }
+        }
+        Ok(held)
     }
 
     /// Blocks that a shard holds, from a number on (0, then what the last page said), at most `blocks_max`. An order.
+    /// The number after the last shard's names the disk tier.
     ///
     /// Whoever goes from the first page to the last sees every block that was there all the while, once.
     ///
@@ -153,6 +218,9 @@ impl CacheHandle {
         blocks_max: u32,
         deadline: Deadline,
     ) -> Result<BlockPage, RequestError> {
+        if let Some(disk) = self.disk_at(shard) {
+            return disk.list(from, blocks_max, deadline).await;
+        }
         let shard = self.shard(shard)?;
         let permit = shard.gate.order()?;
         let page = shard.ask(&permit, (from, blocks_max), deadline, ShardMsg::List);
@@ -171,6 +239,9 @@ impl CacheHandle {
         blocks_max: u32,
         deadline: Deadline,
     ) -> Result<BlockPage, RequestError> {
+        if let Some(disk) = self.disk_at(shard) {
+            return disk.announce(from, blocks_max);
+        }
         let shard = self.shard(shard)?;
         let permit = shard.gate.order()?;
         let page = shard.ask(&permit, (from, blocks_max), deadline, ShardMsg::Tell);
@@ -183,7 +254,27 @@ impl CacheHandle {
     /// When a shard is busy, did not answer in time, or stopped; some pins may have changed.
     pub async fn pin(
         &self,
-        _domain: &Domain,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        pin: Pin,
+        deadline: Deadline,
+    ) -> Result<Vec<PinOutcome>, RequestError> {
+        let mut outcomes = self.pin_resident(addresses, pin, deadline).await?;
+        for (outcome, address) in outcomes.iter_mut().zip(addresses) {
+            // One at a time, or a promotion could evict the block before it.
+            if *outcome == PinOutcome::Absent
+                && pin != Pin::None
+                && self.promote_now(domain, *address, deadline).await?
+            {
+                let pinned = self.pin_resident(&[*address], pin, deadline).await?;
+                *outcome = pinned.first().copied().unwrap_or(PinOutcome::Absent);
+            }
+        }
+        Ok(outcomes)
+    }
+
+    async fn pin_resident(
+        &self,
         addresses: &[BlockAddress],
         pin: Pin,
         deadline: Deadline,
@@ -226,7 +317,7 @@ impl CacheHandle {
         try_join_all(asks).await.map(drop)
     }
 
-    /// Drops blocks, whatever their pins. Gives how many there were.
+    /// Drops blocks, whatever their pins, from disk too. Gives how many there were.
     ///
     /// # Errors
     /// When a shard is busy, did not answer in time, or stopped; some blocks may be gone.
@@ -236,6 +327,21 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
+        self.remove_anywhere(addresses, deadline).await
+    }
+
+    /// As [`CacheHandle::remove`], for a caller that does not know their domains.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::remove`].
+    pub async fn remove_anywhere(
+        &self,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<usize, RequestError> {
+        if let Some(disk) = self.disk() {
+            disk.loaded(deadline).await?;
+        }
         // A block that was removed must not look evicted to its successors.
         *self.inner.tips.lock() = Tips::default();
         let parts = self.parts(addresses);
@@ -247,6 +353,10 @@ impl CacheHandle {
             Ok::<_, RequestError>(removed)
         });
         let removed = try_join_all(asks).await?;
+        if let Some(disk) = self.disk() {
+            let keys = addresses.iter().map(|address| address.key).collect();
+            disk.erase(keys, deadline).await?;
+        }
         let removed = removed
             .into_iter()
             .map(|count| usize::try_from(count).unwrap_or(0));

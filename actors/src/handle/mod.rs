@@ -5,6 +5,7 @@
 
 mod blocks;
 mod budget;
+mod disk;
 mod gate;
 mod guests;
 mod oversize;
@@ -23,6 +24,7 @@ use ultrakv_cache::{ArenaId, BlockAddress, Tips};
 
 pub use budget::BudgetError;
 pub(crate) use budget::NodeLimits;
+pub(crate) use disk::DiskTier;
 pub(crate) use gate::{Gate, Permit};
 pub use policy::NEXT_MAX;
 pub use put::{Admission, BlockPut, PutError, Stored};
@@ -51,6 +53,7 @@ struct Inner {
     arenas: Arc<Arenas>,
     guests: Arc<OnceLock<Arc<dyn GuestFactory>>>,
     prefetch: PrefetchHandle,
+    disk: Option<DiskTier>,
     seconds: Seconds,
     /// The chains that are being written, by shard.
     tips: Mutex<Tips<usize>>,
@@ -77,6 +80,7 @@ impl CacheHandle {
         coder: Coder,
         (arenas, guests): (Arc<Arenas>, Arc<OnceLock<Arc<dyn GuestFactory>>>),
         prefetch: PrefetchHandle,
+        disk: Option<DiskTier>,
     ) -> Self {
         let seconds = |operation: &'static str| histogram!(telemetry::REQUEST_SECONDS, "operation" => operation);
         let seconds = Seconds {
@@ -93,6 +97,7 @@ impl CacheHandle {
                 arenas,
                 guests,
                 prefetch,
+                disk,
                 seconds,
                 tips: Mutex::default(),
             }),
@@ -166,6 +171,9 @@ impl CacheHandle {
         for purged in join_all(purges).await {
             let purged = purged?;
             sum.blocks += purged.blocks;
+        }
+        if let Some(disk) = self.disk() {
+            sum.blocks += disk.purge(deadline).await?;
         }
         Ok(sum)
     }

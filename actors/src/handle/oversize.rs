@@ -81,7 +81,7 @@ impl CacheHandle {
         let (bytes, address) = (put.header.payload_bytes, put.address);
         if !is_oversize(bytes, self.shard_bytes_min())
             || bytes > self.block_bytes_max()
-            || self.contains(&[address], deadline).await? == [true]
+            || self.are_resident(&[address], deadline).await? == [true]
         {
             return Ok(None);
         }
@@ -127,7 +127,7 @@ impl CacheHandle {
             .map(|loan| loan.writer.strong_count() > 0)
             .collect();
         let addresses: Vec<BlockAddress> = loans.0.iter().map(|loan| loan.address).collect();
-        let is_here = self.contains(&addresses, deadline).await?;
+        let is_here = self.are_resident(&addresses, deadline).await?;
         let mut is_needed = is_written.into_iter().zip(is_here);
         let mut needed = loans.clone();
         needed

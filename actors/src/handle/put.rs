@@ -11,7 +11,7 @@ use ultrakv_cache::{
 
 use super::{BlockWriter, CacheHandle};
 use crate::clock::Deadline;
-use crate::shard::{Reserved, ShardMsg};
+use crate::shard::{Condition, Reserved};
 use crate::{Domain, RequestError};
 
 /// The most that one block counts against its shard's gate, so that the largest does not shut out all other writers.
@@ -123,6 +123,21 @@ impl CacheHandle {
         put: &BlockPut,
         deadline: Deadline,
     ) -> Result<Admission, PutError> {
+        if put.pin != Pin::None {
+            // If the block is known, the pin applies to the bytes that were stored first.
+            self.promote_now(domain, put.address, deadline).await?;
+        }
+        self.reserve_if(domain, put, Condition::None, deadline)
+            .await
+    }
+
+    pub(super) async fn reserve_if(
+        &self,
+        domain: &Domain,
+        put: &BlockPut,
+        condition: Condition,
+        deadline: Deadline,
+    ) -> Result<Admission, PutError> {
         let shard = self.shard(self.inner.placement.run(&put.address.run))?;
         let watch = shard.clock.stopwatch();
         let permit = shard
@@ -146,23 +161,21 @@ impl CacheHandle {
             // The guard ends it, whatever happens here.
             term: Term::Held,
         };
-        let ancestor = ancestor.filter(|_| put.pin == Pin::None);
-        let question = (Box::new(block), ancestor);
-        let reserved = shard
-            .ask(&permit, question, deadline, ShardMsg::Reserve)
-            .await?;
+        // With a disk tier, an evicted ancestor leaves no gap.
+        let ancestor = ancestor.filter(|_| put.pin == Pin::None && self.disk().is_none());
+        let condition = ancestor.map_or(condition, Condition::After);
+        let reserved = shard.reserve(&permit, (block, condition), deadline).await?;
         let link = Link {
             cache: self.clone(),
             tip,
             key: put.address.key,
-            ancestor,
             shard: shard.index,
         };
         match reserved {
             Reserved::Pages(reservation) => {
                 let mut writer = BlockWriter::new(Arc::clone(shard), reservation, permit, put);
                 writer.timer = Some((watch, self.inner.seconds.put.clone()));
-                writer.loan = loan;
+                (writer.loan, writer.condition) = (loan, condition);
                 // A block that expires must not look evicted to its successors.
                 writer.link = put.ttl_ms.is_none().then_some(link);
                 Ok(Admission::Pages(Box::new(writer)))
@@ -216,8 +229,6 @@ pub(super) struct Link {
     cache: CacheHandle,
     tip: Tip<usize>,
     key: BlockKey,
-    /// The block that it is of no use without.
-    pub(super) ancestor: Option<BlockKey>,
     shard: usize,
 }
 

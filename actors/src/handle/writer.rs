@@ -14,7 +14,7 @@ use super::put::Link;
 use super::{BlockPut, PutError, Stored};
 use crate::clock::{Deadline, Stopwatch};
 use crate::device::TierError;
-use crate::shard::{Committed, Reservation, ShardPort};
+use crate::shard::{Committed, Condition, Reservation, ShardPort};
 
 /// Reserved pages. Dropping the writer gives them back.
 #[derive(Debug)]
@@ -28,6 +28,7 @@ pub struct BlockWriter {
     pub(super) timer: Option<(Stopwatch, Histogram)>,
     pub(super) loan: Option<LoanInUse>,
     pub(super) link: Option<Link>,
+    pub(super) condition: Condition,
 }
 
 impl BlockWriter {
@@ -47,6 +48,7 @@ impl BlockWriter {
             timer: None,
             loan: None,
             link: None,
+            condition: Condition::None,
         }
     }
 
@@ -98,10 +100,9 @@ impl BlockWriter {
             return Err(PutRefusal::Malformed.into());
         }
         let life = self.reservation.life();
-        let ancestor = self.link.as_ref().and_then(|link| link.ancestor);
-        let answer = self
-            .reservation
-            .commit(self.checksum.finish(), ancestor, self.permit)?;
+        let answer =
+            self.reservation
+                .commit(self.checksum.finish(), self.condition, self.permit)?;
         if let Some(link) = self.link.clone() {
             link.settle(true);
         }
@@ -115,7 +116,7 @@ impl BlockWriter {
         match committed {
             Committed::Stored => Ok(Stored::Copies(1)),
             Committed::Known => Ok(Stored::Known),
-            // Its domain was purged, or its ancestor evicted, while it was written.
+            // Its domain was purged, or its condition ended, while it was written.
             Committed::Refused(PutRefusal::Gone) => Ok(Stored::NotAdmitted),
             Committed::Refused(why) => Err(why.into()),
         }

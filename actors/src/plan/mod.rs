@@ -34,6 +34,10 @@ const BLOCK_SHARE_BYTES_MIN: u32 = 4 << 10;
 /// The longest lease by time when nobody says otherwise: a minute.
 const LEASE_MS_MAX: u32 = 60_000;
 
+/// The free bytes of a shard at which demotion starts, and the most of its budget that they may be.
+const DEMOTION_BYTES: u64 = 64 << 20;
+const DEMOTION_PER_MILLE_MAX: u64 = 60;
+
 /// How many times the bytes that a node began with its budget may have later. Arenas have one size for as long as they live, which
 /// costs only address space.
 pub const GROWTH_MAX: u64 = 2;
@@ -240,6 +244,15 @@ impl NodePlan {
             },
             ..host
         })
+    }
+
+    /// Lowers the watermarks, so that writers fill free pages while evicted ones are being written to disk.
+    pub(crate) fn leave_room_for_demotion(&mut self) {
+        let shards = u64::try_from(self.devices.len()).unwrap_or(1);
+        let per_mille = DEMOTION_BYTES * shards * 1_000 / self.budget.bytes_max.max(1);
+        let room = u16::try_from(per_mille.min(DEMOTION_PER_MILLE_MAX)).unwrap_or(0);
+        self.budget.watermark_high = self.budget.watermark_high.min(1_000 - room);
+        self.budget.watermark_low = self.budget.watermark_low.min(1_000 - room * 3 / 2);
     }
 
     /// The devices' weights, in order.

@@ -5,12 +5,16 @@ use std::sync::atomic::Ordering;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
-use ultrakv_cache::{BlockKey, Effect, Event, Leeway, Lent, ReservationId, Shrink, Term, Ticket};
+use ultrakv_cache::{
+    BlockKey, Demotion, Effect, Event, Leeway, Lent, PutRefusal, ReservationId, Shrink, Term,
+    Ticket,
+};
 
 use super::budget::Excess;
 use super::lease::{LentBlock, Reservation};
 use super::message::{
-    ArenaPurge, Ask, Candidate, Committed, Relief, Reserved, ShardMsg, Turn, Wanted,
+    ArenaPurge, Ask, Candidate, Committed, Condition, Relief, Reserve, Reserved, ShardMsg, Turn,
+    Wanted,
 };
 use super::port::Life;
 pub(crate) use super::state::ShardLink;
@@ -60,21 +64,14 @@ impl Actor for ShardActor {
                 keys.iter().map(contains).collect()
             }),
             ShardMsg::Get(ask) => answer(state, ask, get),
-            ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Tell(_) => {
+            ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Tell(_) | ShardMsg::Persist(_) => {
                 handle_list(state, message);
             }
             ShardMsg::Explain(ask) => {
                 answer(state, ask, |state, key| state.shard.explain(&key));
             }
             ShardMsg::Policy(ask) => answer(state, ask, |state, next_max| state.policy(next_max)),
-            ShardMsg::Reserve(ask) => answer(state, ask, |state, (block, ancestor)| {
-                let is_useless = ancestor.is_some_and(|key| is_cut_off(state, &[key, block.key]));
-                if state.link.arenas.is_open(block.arena) && !is_useless {
-                    reserve(state, |ticket| Event::Reserve { ticket, block })
-                } else {
-                    Reserved::NotAdmitted
-                }
-            }),
+            ShardMsg::Reserve(ask) => answer(state, ask, |state, wish| admit(state, &wish)),
             ShardMsg::Recast(ask) => answer(state, ask, |state, recast| {
                 reserve(state, |ticket| Event::Recast { ticket, recast })
             }),
@@ -84,12 +81,12 @@ impl Actor for ShardActor {
             ShardMsg::Commit {
                 reservation,
                 checksum,
-                ancestor,
+                condition,
                 permit,
                 reply,
             } => {
-                // It can be evicted while the pages are filled. The commit then finds no reservation.
-                if ancestor.is_some_and(|ancestor| is_cut_off(state, &[ancestor])) {
+                // The commit then finds no reservation.
+                if !holds(state, condition) {
                     state.feed(Event::Abort { reservation });
                 }
                 state.shard.seal(reservation, checksum);
@@ -98,11 +95,7 @@ impl Actor for ShardActor {
             ShardMsg::Abort { reservation } => {
                 state.feed(Event::Abort { reservation });
             }
-            ShardMsg::Released => {
-                for lease in state.life.take_released() {
-                    state.feed(Event::Release { lease });
-                }
-            }
+            ShardMsg::Released => state.release_leases(),
             ShardMsg::Expect(ask) => answer(state, ask, |state, (keys, ms)| {
                 state.feed(Event::Expect { keys, ms });
             }),
@@ -215,6 +208,9 @@ fn handle_list(state: &mut ShardState, message: ShardMsg) {
         ShardMsg::Tell(ask) => answer(state, ask, |state, (from, blocks_max)| {
             state.tell(from, blocks_max)
         }),
+        ShardMsg::Persist(ask) => answer(state, ask, |state, (from, blocks_max)| {
+            state.persist(from, blocks_max)
+        }),
         _ => {}
     }
 }
@@ -235,17 +231,64 @@ fn get(state: &mut ShardState, wanted: Wanted) -> Vec<Option<LentBlock>> {
 }
 
 fn remove(state: &mut ShardState, keys: Vec<BlockKey>) -> u32 {
+    let mut only_on_disk = 0;
+    // In the same turn, so that no demotion or promotion comes between the two tiers.
+    if let Some(disk) = &state.link.disk {
+        let now = state.link.port.clock.now();
+        for key in &keys {
+            only_on_disk += u32::from(!state.shard.contains(key, now) && disk.find(key).is_some());
+            disk.forget(key);
+        }
+    }
     match state.ask(|ticket| Event::Remove { ticket, keys }) {
-        Effect::Removed { blocks, .. } => blocks,
+        Effect::Removed { blocks, .. } => blocks + only_on_disk,
         other => not_an_answer(&other),
     }
 }
 
-/// Whether none of these blocks is here, and room is short enough that a block behind them would push out useful ones.
-fn is_cut_off(state: &ShardState, keys: &[BlockKey]) -> bool {
-    let now = state.link.port.clock.now();
-    !keys.iter().any(|key| state.shard.contains(key, now))
-        && !Excess::above(&state.shard.stats().usage, &state.budget, 500).is_none()
+fn holds(state: &ShardState, condition: Condition) -> bool {
+    match condition {
+        Condition::None => true,
+        Condition::After(ancestor) => {
+            state.shard.contains(&ancestor, state.link.port.clock.now())
+                || Excess::above(&state.shard.stats().usage, &state.budget, 500).is_none()
+        }
+        Condition::OnDisk(key, checksum) => {
+            let found = state.link.disk.as_ref().and_then(|disk| disk.find(&key));
+            found.is_some_and(|found| found.has_checksum(checksum))
+        }
+    }
+}
+
+/// Reserves pages for a new block; `None` if they are free only after a demotion.
+fn admit(state: &mut ShardState, wish: &Reserve) -> Option<Reserved> {
+    let key = wish.block.key;
+    let is_resident = || state.shard.contains(&key, state.link.port.clock.now());
+    if !state.link.arenas.is_open(wish.block.arena)
+        || !holds(state, wish.condition) && !is_resident()
+    {
+        return Some(Reserved::NotAdmitted);
+    }
+    let mut block = Box::new(wish.block);
+    if let Some(disk) = &state.link.disk
+        && let Some(found) = disk.find(&key)
+        && !is_resident()
+    {
+        if !matches!(wish.condition, Condition::OnDisk(..)) {
+            disk.store().touch(&key);
+            return Some(Reserved::Known);
+        }
+        // The time that a promotion waited must not prolong the block's life.
+        block.retain.ttl_ms = disk.ttl_ms(found.expires_unix_ms);
+    }
+    let mode = state.set_demotion(match wish.may_wait {
+        true => Demotion::Always,
+        false => Demotion::Background,
+    });
+    let reserved = reserve(state, |ticket| Event::Reserve { ticket, block });
+    let is_demoting = mode == Demotion::Always && state.shard.demoting_bytes() > 0;
+    let must_wait = is_demoting && matches!(reserved, Reserved::Refused(PutRefusal::NoRoom));
+    (!must_wait).then_some(reserved)
 }
 
 fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reserved {
@@ -308,7 +351,8 @@ fn evict(state: &mut ShardState, turn: Turn) -> Relief {
     }
 
     state.settle_budget();
-    let (budget, usage) = (state.budget, state.shard.stats().usage);
+    state.set_demotion(Demotion::Background);
+    let (budget, usage) = (state.budget, state.shard.usage_after_demotion());
     let begin = if turn.begun {
         budget.watermark_low
     } else {
@@ -352,7 +396,7 @@ fn evict(state: &mut ShardState, turn: Turn) -> Relief {
             })
         });
         let candidates = candidates.collect();
-        let usage = state.shard.stats().usage;
+        let usage = state.shard.usage_after_demotion();
         let kept = Excess::above(&usage, &budget, budget.watermark_low).is_none();
         relief = Relief {
             more: more && !kept,

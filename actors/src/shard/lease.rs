@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use ultrakv_cache::{BlockHeader, BlockKey, LeaseId, ReservationId};
+use ultrakv_cache::{BlockHeader, LeaseId, ReservationId};
 
-use super::message::{Committed, ShardMsg};
+use super::message::{Committed, Condition, ShardMsg};
 use super::port::Life;
 use crate::RequestError;
 use crate::device::{Claim, TierError};
@@ -182,7 +182,7 @@ impl Reservation {
     pub(crate) fn commit(
         mut self,
         checksum: u64,
-        ancestor: Option<BlockKey>,
+        condition: Condition,
         permit: Permit,
     ) -> Result<oneshot::Receiver<Committed>, RequestError> {
         // The writer's claim ends before the shard may lend the pages to a reader.
@@ -192,7 +192,7 @@ impl Reservation {
         self.life.send(ShardMsg::Commit {
             reservation: self.id,
             checksum,
-            ancestor,
+            condition,
             permit,
             reply,
         })?;

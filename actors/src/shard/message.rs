@@ -39,8 +39,10 @@ pub(crate) enum ShardMsg {
     List(Ask<(u32, u32), BlockPage>),
     /// Tell the watcher what is here, from a number on, so many at most.
     Tell(Ask<(u32, u32), BlockPage>),
-    /// Give pages to fill. The key is of an ancestor without which the block is of no use.
-    Reserve(Ask<(Box<ReserveBlock>, Option<BlockKey>), Reserved>),
+    /// Lend the disk tier what is here, from a number on, so many at most.
+    Persist(Ask<(u32, u32), BlockPage>),
+    /// Give pages to fill. The answer is `None` if the writer is to wait for the disk tier to release some.
+    Reserve(Ask<Box<Reserve>, Option<Reserved>>),
     /// Give pages for another form of a block, if they are free.
     Recast(Ask<Box<Recast>, Reserved>),
     /// Leave a block as it is that could not be made smaller.
@@ -49,8 +51,7 @@ pub(crate) enum ShardMsg {
     Commit {
         reservation: ReservationId,
         checksum: u64,
-        /// As for `Reserve`.
-        ancestor: Option<BlockKey>,
+        condition: Condition,
         permit: Permit,
         reply: oneshot::Sender<Committed>,
     },
@@ -117,6 +118,24 @@ pub(crate) struct Wanted {
     pub(crate) keys: Vec<BlockKey>,
     /// Whether they are read, and not only held.
     pub(crate) is_use: bool,
+}
+
+/// A request for pages.
+pub(crate) struct Reserve {
+    pub(crate) block: ReserveBlock,
+    pub(crate) condition: Condition,
+    /// Whether the writer would rather wait for the disk than have victims dropped.
+    pub(crate) may_wait: bool,
+}
+
+/// What must hold when a block is reserved and again when it is committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Condition {
+    None,
+    /// This ancestor is here, or there is room to spare. Without it the block is of no use.
+    After(BlockKey),
+    /// The block is being promoted, and is still on disk with this checksum. Otherwise it was deleted meanwhile.
+    OnDisk(BlockKey, u64),
 }
 
 /// The answer to a reservation.

@@ -5,7 +5,7 @@
 use metrics::{Counter, Gauge, counter, gauge};
 
 use super::report::ShardReport;
-use crate::telemetry;
+use crate::telemetry::{self, float};
 
 /// Counts writes that were not stored; touched by callers, not by the shard.
 pub(crate) struct NotAdmitted(Counter);
@@ -120,12 +120,6 @@ impl Meters {
             u64::try_from(report.permits_used).unwrap_or(u64::MAX),
         ));
     }
-}
-
-/// A figure as gauges hold it.
-#[expect(clippy::as_conversions, reason = "a gauge may round above 2^53")]
-const fn float(figure: u64) -> f64 {
-    figure as f64
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 mod actor;
 mod arenas;
 mod budget;
+mod demote;
 mod lease;
 mod message;
 mod meters;
@@ -23,6 +24,8 @@ pub(crate) use arenas::Arenas;
 pub use lease::{BlockLease, LeasedBlock};
 pub(crate) use lease::{LentBlock, Reservation};
 pub use message::{ArenaPurge, BlockPage};
-pub(crate) use message::{Candidate, Committed, Relief, Reserved, ShardMsg, Turn, Wanted};
+pub(crate) use message::{
+    Candidate, Committed, Condition, Relief, Reserved, ShardMsg, Turn, Wanted,
+};
 pub(crate) use port::ShardPort;
 pub use report::{PolicyReport, ShardReport};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use ractor::ActorRef;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tracing::{Level, Span};
 use ultrakv_cache::{Budget, LeaseId, PolicyKind};
 
@@ -50,6 +50,10 @@ pub(crate) struct ShardPort {
     pub(crate) pressed: AtomicBool,
     /// Set while blocks of it are made smaller: until then it is not known how much room that makes.
     pub(crate) shrinking: AtomicBool,
+    /// Notified when the disk tier has released pages.
+    pub(super) released: Notify,
+    /// Set when a writer waited for that in vain, until it happens. Meanwhile writers do not wait.
+    pub(super) is_disk_stalled: AtomicBool,
     /// Turns of eviction it was given.
     #[cfg(test)]
     pub(crate) turns: std::sync::atomic::AtomicU64,
@@ -92,6 +96,8 @@ impl ShardPort {
             not_admitted: NotAdmitted::new(index),
             pressed: AtomicBool::new(false),
             shrinking: AtomicBool::new(false),
+            released: Notify::new(),
+            is_disk_stalled: AtomicBool::new(false),
             #[cfg(test)]
             turns: std::sync::atomic::AtomicU64::new(0),
             orders: Mutex::new(Orders {
@@ -121,6 +127,7 @@ impl ShardPort {
     /// Makes a life the present one.
     pub(crate) fn begin(&self, life: Arc<Life>) {
         self.pressed.store(false, Ordering::SeqCst);
+        self.is_disk_stalled.store(false, Ordering::Relaxed);
         self.life.store(Some(life));
     }
 

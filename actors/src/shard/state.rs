@@ -20,11 +20,11 @@ use super::message::{BlockPage, ShardMsg};
 use super::meters::Meters;
 use super::port::{Life, ShardPort};
 use super::report::{PolicyReport, ShardReport};
-use crate::BlockWatcher;
 use crate::device::{Claim, Pages, Region, TierError};
 use crate::eviction::EvictionPort;
 use crate::guest::{GuestFactory, GuestWorld, ShardGuest};
 use crate::prefetch::PrefetchPort;
+use crate::{BlockWatcher, Disk};
 
 /// How often a restless guest is ticked: what it waits for are answers of other nodes, some hundred microseconds away, and it
 /// repeats what was lost no sooner than after twice this.
@@ -38,6 +38,7 @@ pub(crate) struct ShardLink {
     pub(crate) eviction: Arc<EvictionPort>,
     pub(crate) prefetch: Arc<PrefetchPort>,
     pub(crate) watcher: Option<Arc<dyn BlockWatcher>>,
+    pub(crate) disk: Option<Disk>,
     /// Who makes guests, once they are admitted.
     pub(crate) guests: Arc<OnceLock<Arc<dyn GuestFactory>>>,
 }
@@ -141,6 +142,8 @@ impl ShardState {
         let now = self.link.port.clock.now();
         let mut effects = std::mem::take(&mut self.effects);
         self.shard.handle(event, now, &mut effects);
+        // Before the watcher hears that they are gone from here.
+        self.hand_down();
         self.carry_out(effects)
     }
 

@@ -3,6 +3,7 @@
 mod blocks;
 mod budgets;
 mod chaos;
+mod disk;
 mod encoded;
 mod guests;
 mod limits;
@@ -58,7 +59,10 @@ fn plan(bytes_max: u64, shards: u32) -> NodePlan {
 
 impl Rig {
     async fn start(plan: NodePlan) -> Self {
-        let node = Node::start(plan).await.unwrap();
+        Self::of(Node::start(plan).await.unwrap())
+    }
+
+    fn of(node: Node) -> Self {
         let cache = node.cache();
         let domain = new_domain(&cache, 1);
         Self {

@@ -1,11 +1,12 @@
-//! The metadata that Raft replicates: members, slots, jobs, services and their domains, tokens, quotas, pins, purges, and the
-//! block directory.
+//! The metadata that Raft replicates: members, slots, jobs, services and their domains, tokens, quotas, pins, purges, missed
+//! deletions, and the block directory.
 //!
 //! It is a pure state machine: [`State::apply`] is total and deterministic. The proposer puts any time or randomness that a
 //! change needs into its [`Command`].
 
 mod access;
 mod command;
+mod deletions;
 mod entry;
 mod jobs;
 mod member;
@@ -24,6 +25,7 @@ pub use command::{
     Command, DirectoryBatch, Found, JobCreate, JobUpdate, MemberJoin, MemberStart, PinSet,
     PurgeConfirm, QuotaSet, ServiceSet, SlotChange, SlotClaim, TokenSet,
 };
+pub use deletions::{DELETIONS_MAX, DeletedBlock, MissedDeletions};
 pub use entry::{ENTRY_BYTES_MAX, Entry, EntryBuilder, EntryDecodeError};
 pub use jobs::{JOBS_MAX, Job, JobId, JobKind, JobState, Jobs};
 pub use member::{
@@ -38,7 +40,7 @@ pub use state::{State, View};
 
 /// The newest commands that this build understands. Raised together with the first command that needs it
 /// ([`Command::since`]).
-pub const COMMANDS_VERSION: u16 = 2;
+pub const COMMANDS_VERSION: u16 = 3;
 
 /// Bytes of a name, an address or a zone.
 pub const TEXT_BYTES_MAX: usize = 255;

@@ -174,6 +174,11 @@ impl Persistence {
         detail: "blocks, entries and domain secrets live in memory: a restarted node starts empty, \
                  under a new node id and new secrets",
     };
+    const BLOCKS: Self = Self {
+        durable: false,
+        detail: "domain secrets and evicted blocks are on disk, and a clean stop writes the other blocks; \
+                 entries live in memory",
+    };
     const METADATA: Self = Self {
         durable: false,
         detail: "members, slots and domain secrets are on disk; blocks and entries live in memory, \
@@ -246,10 +251,10 @@ impl ClusterHandle {
                 .map_or_else(Vec::new, |lanes| lanes.quic.peers()),
             services: services.collect(),
             failover: Failover::of(raft.voters.len(), counts.values()),
-            persistence: if inner.plan.member.is_some() {
-                Persistence::METADATA
-            } else {
-                Persistence::NONE
+            persistence: match (directed.cache.disk(), &inner.plan.member) {
+                (Some(_), _) => Persistence::BLOCKS,
+                (None, Some(_)) => Persistence::METADATA,
+                (None, None) => Persistence::NONE,
             },
             raft,
         }

@@ -125,7 +125,7 @@ impl ClusterHandle {
     }
 
     /// Counts one use of those of these blocks that are here. For readers that lend a long chain part by part, which would
-    /// otherwise count as many requests.
+    /// otherwise count as many requests. Returns for each whether it is in memory.
     ///
     /// # Errors
     /// When this node's cache gave no answer.
@@ -134,14 +134,16 @@ impl ClusterHandle {
         domain: &Domain,
         addresses: &[BlockAddress],
         deadline: Deadline,
-    ) -> Result<(), RequestError> {
+    ) -> Result<Vec<bool>, RequestError> {
         let cache = &self.inner.directed.cache;
-        let leases = cache.lend(domain, addresses, true, deadline).await?;
+        let leases = cache
+            .lend_resident(domain, addresses, true, deadline)
+            .await?;
         if leases.iter().any(Option::is_none) {
             // The rest is relayed, so it can be read ahead. A busy prefetcher only costs time.
             let _busy = cache.prefetch().listed(domain, addresses);
         }
-        Ok(())
+        Ok(leases.iter().map(Option::is_some).collect())
     }
 
     /// Reserves pages for a block that is stored here only and as it comes. For any other it returns none: collect the

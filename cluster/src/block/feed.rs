@@ -44,6 +44,7 @@ pub(super) trait Wake: Send + Sync {
 
 /// What this node's shards have to tell the directory. Give it to [`ultrakv_actors::NodePlan::watcher`].
 pub struct BlockReports {
+    /// One for each shard, and a last one for the disk tier, which stays empty on a node without one.
     shards: Box<[Mutex<Option<Feed>>]>,
     tier: Tier,
     waiting_max: usize,
@@ -107,7 +108,7 @@ impl BlockReports {
     #[must_use]
     pub fn new(shards: usize, tier: Tier, waiting_max: usize) -> Self {
         Self {
-            shards: (0..shards).map(|_| Mutex::new(None)).collect(),
+            shards: (0..=shards).map(|_| Mutex::new(None)).collect(),
             tier,
             waiting_max,
             corrections: Mutex::default(),
@@ -179,9 +180,31 @@ impl BlockReports {
         self.wake(false);
     }
 
-    /// The form of a block of this node with this codec.
-    fn form(&self, codec: Codec) -> Form {
-        Form::new(self.tier, codec.code())
+    fn is_disk(&self, shard: usize) -> bool {
+        shard + 1 == self.shards.len()
+    }
+
+    /// Whether the directory lists what the disk tier held when it was loaded.
+    pub(crate) fn is_disk_listed(&self) -> bool {
+        let feed = self.shards.last().map(Mutex::lock);
+        feed.as_deref()
+            .and_then(Option::as_ref)
+            .is_some_and(|feed| {
+                feed.inventories > 0
+                    && feed.listing.is_none()
+                    && feed.outstanding.is_none()
+                    && feed.reporter.waiting() == 0
+            })
+    }
+
+    /// The form of a shard's block with this codec.
+    fn form(&self, shard: usize, codec: Codec) -> Form {
+        let tier = if self.is_disk(shard) {
+            Tier::Disk
+        } else {
+            self.tier
+        };
+        Form::new(tier, codec.code())
             .unwrap_or_else(|| unreachable!("codecs have numbers below 16"))
     }
 
@@ -241,9 +264,23 @@ impl BlockReports {
     pub(super) fn cut(&self, node: NodeId, turn: usize, now: Now) -> Option<Batch> {
         let mut batch = BatchBuilder::new();
         let mut lives = Vec::new();
-        let count = self.shards.len();
-        for offset in 0..count {
-            let shard = (turn + offset) % count;
+        // The disk goes first, and the shards wait for it: a demoted block must be listed there before it is removed here.
+        let disk = self.shards.len() - 1;
+        let is_held_up = |feed: &Feed| {
+            feed.outstanding
+                .as_ref()
+                .is_some_and(|sent| sent.retry_at.is_none())
+                && feed.listing.is_none()
+                && feed.reporter.waiting() > 0
+        };
+        let waits = self
+            .shards
+            .last()
+            .is_some_and(|feed| feed.lock().as_ref().is_some_and(is_held_up));
+        let shards = (0..disk)
+            .filter(|_| !waits)
+            .map(|offset| (turn + offset) % disk);
+        for shard in [disk].into_iter().chain(shards) {
             let Some(slot) = self.shards.get(shard) else {
                 continue;
             };
@@ -455,10 +492,15 @@ impl Feed {
 
 impl BlockWatcher for BlockReports {
     fn began(&self, shard: usize, life: BootId) {
+        let mut reporter = Reporter::new(life, self.waiting_max);
+        if self.is_disk(shard) {
+            // Unlike a shard, it does not begin empty.
+            reporter.require_inventory();
+        }
         if let Some(slot) = self.shards.get(shard) {
             *slot.lock() = Some(Feed {
                 boot: life,
-                reporter: Reporter::new(life, self.waiting_max),
+                reporter,
                 opened: false,
                 outstanding: None,
                 listing: None,
@@ -475,7 +517,7 @@ impl BlockWatcher for BlockReports {
             slot: run.slot(),
             key: DirectoryKey::of(key),
         };
-        let form = self.form(codec);
+        let form = self.form(shard, codec);
         self.with(shard, |feed| feed.reporter.add(place, form, true));
     }
 
@@ -486,7 +528,7 @@ impl BlockWatcher for BlockReports {
 
     fn listed(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec) {
         let key = DirectoryKey::of(key);
-        let form = self.form(codec);
+        let form = self.form(shard, codec);
         self.with(shard, |feed| {
             feed.reporter.add(Place { slot, key }, form, false);
         });

@@ -4,7 +4,7 @@
 //! A fetch continues after its callers have gone, until it completes or its first caller's deadline passes. It is thus bounded,
 //! and the next caller gets the block sooner.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -253,7 +253,9 @@ impl Fetcher {
             .brought
             .filter(|node| !nodes.contains(node) && self.layout.standing(*node) != Standing::Down);
         nodes.extend(brought);
-        nodes.dedup();
+        // A node can be listed with a block in memory and on disk.
+        let mut seen = BTreeSet::new();
+        nodes.retain(|node| seen.insert(*node));
         nodes.into()
     }
 

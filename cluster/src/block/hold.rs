@@ -15,7 +15,7 @@ use ultrakv_wire::frame::Kind;
 use super::environment::Standing;
 use super::message::{ActionRequest, BlockAction, Code, NAMES_MAX, pack_places, pin_number};
 use super::router::{BlockRouter, Inner};
-use super::serve::act_here;
+use super::serve::{act_here, held_here};
 use super::write::request_error;
 
 /// Which blocks are cached somewhere, and what keeps them.
@@ -52,8 +52,14 @@ impl BlockRouter {
         let inner = &self.inner;
         // Who asks for a whole chain here may read it piece by piece afterwards. What is not heard is not read ahead.
         let _busy = inner.parts.cache.prefetch().listed(domain, addresses);
-        let here = inner.parts.cache.hold(domain, addresses, deadline).await?;
-        let mut present: Vec<bool> = here.iter().map(Option::is_some).collect();
+        let cache = &inner.parts.cache;
+        let here = cache.hold(domain, addresses, deadline).await?;
+        let absent = addresses
+            .iter()
+            .zip(&here)
+            .filter(|(_, block)| block.is_none());
+        cache.read_ahead(domain, absent.map(|(address, _)| address));
+        let mut present = held_here(cache, domain, addresses, &here, lease_ms.is_some());
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (place, address) in addresses.iter().enumerate() {
             if present.get(place) != Some(&false) {
@@ -124,7 +130,10 @@ impl BlockRouter {
         deadline: Deadline,
     ) -> Result<Vec<PinOutcome>, RequestError> {
         let act = BlockAction::Pin(pin_number(pin));
-        let codes = self.inner.act(domain, act, addresses, deadline).await?;
+        let codes = self
+            .inner
+            .act(domain, act, addresses, &[], deadline)
+            .await?;
         let outcome = |code| match code {
             Code::Done => PinOutcome::Done,
             Code::PinQuota => PinOutcome::QuotaFull,
@@ -146,7 +155,7 @@ impl BlockRouter {
     ) -> Result<(), RequestError> {
         let told = self
             .inner
-            .act(domain, BlockAction::Expect(ms), addresses, deadline);
+            .act(domain, BlockAction::Expect(ms), addresses, &[], deadline);
         told.await.map(drop)
     }
 
@@ -160,9 +169,20 @@ impl BlockRouter {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
+        self.remove_also_at(&[], domain, addresses, deadline).await
+    }
+
+    /// As [`BlockRouter::remove`], and asks these nodes whether or not they are known to hold a block.
+    pub(super) async fn remove_also_at(
+        &self,
+        nodes: &[NodeId],
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<usize, RequestError> {
         let codes = self
             .inner
-            .act(domain, BlockAction::Remove, addresses, deadline);
+            .act(domain, BlockAction::Remove, addresses, nodes, deadline);
         let codes = codes.await?;
         Ok(codes.iter().filter(|code| **code == Code::Done).count())
     }
@@ -179,6 +199,7 @@ impl Inner {
         domain: &Domain,
         act: BlockAction,
         addresses: &[BlockAddress],
+        also: &[NodeId],
         deadline: Deadline,
     ) -> Result<Vec<Code>, RequestError> {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
@@ -193,7 +214,8 @@ impl Inner {
                 let is_down = || self.parts.layout.standing(*node) == Standing::Down;
                 *node != self.parts.me && !is_down()
             });
-            for node in nodes {
+            nodes.retain(|node| !also.contains(node));
+            for &node in nodes.iter().chain(also) {
                 by_node.entry(node).or_default().push(place);
             }
         }

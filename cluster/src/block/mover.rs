@@ -11,6 +11,9 @@
 //!   counts as a holder for a while, since most come back. All blocks are repaired, not only hot ones, because the copy count is
 //!   a guarantee and future reads are unknown. With one copy configured, there is nothing to repair.
 //! - **Drain**: every block must be held by another node that stays in the cluster.
+//!
+//! Blocks that are only on disk are cold, and copying them would push out warmer ones again and again. Only a drain copies them,
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,7 +26,7 @@ use tokio::sync::watch;
 use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, DomainTag, RequestError};
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed};
-use ultrakv_cluster_protocol::directory::{DirectoryKey, Place};
+use ultrakv_cluster_protocol::directory::{DirectoryKey, Place, Tier};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Limits;
 
@@ -121,6 +124,8 @@ struct Round {
     unwanted: u64,
     /// So there were in the round before this one, for the same drain.
     had_unwanted: bool,
+    /// Whether a round of this drain has copied all blocks on disk.
+    is_disk_copied: bool,
     /// What others lacked in this round.
     lacks: Lacks,
     /// When what was sent is paid for by time, and more may be.
@@ -208,7 +213,7 @@ impl BlockMover {
         // A round that began for another end proves nothing.
         round.at = None;
         round.seen = None;
-        round.had_unwanted = false;
+        (round.had_unwanted, round.is_disk_copied) = (false, false);
         drop(round);
         self.inner.progress.send_modify(|progress| {
             progress.is_draining = is_wanted;
@@ -264,9 +269,14 @@ impl Inner {
         let Ok(stats) = parts.cache.stats(deadline).await else {
             return false;
         };
-        let total_blocks = stats.iter().map(|shard| shard.blocks_visible).sum();
         let mut round = self.round.lock();
         let is_draining = self.progress.borrow().is_draining;
+        let disk = parts
+            .cache
+            .disk()
+            .filter(|_| is_draining && !round.is_disk_copied);
+        let blocks = stats.iter().map(|shard| shard.blocks_visible);
+        let total_blocks = blocks.chain(disk.map(|disk| disk.report().blocks)).sum();
         round.seen = Some(revision);
         round.again_at = None;
         round.at = Some((0, Some(0)));
@@ -342,7 +352,9 @@ impl Inner {
         round.at = if next.is_some() || !round.waiting.is_empty() {
             Some((shard, next))
         } else {
-            (shard + 1 < self.parts.cache.shards()).then_some((shard + 1, Some(0)))
+            let cache = &self.parts.cache;
+            let has_disk = round.is_for_drain && !round.is_disk_copied && cache.disk().is_some();
+            (shard + 1 < cache.shards() + usize::from(has_disk)).then_some((shard + 1, Some(0)))
         };
         if round.at.is_none() {
             self.end(&mut round, now);
@@ -394,6 +406,7 @@ impl Inner {
             progress.is_drained = is_for_drain && progress.is_draining && is_over;
         });
         round.had_unwanted = is_for_drain && round.unwanted > 0;
+        round.is_disk_copied |= is_for_drain && left == 0 && is_sure;
         if left > 0 || is_for_drain && !is_sure {
             round.again_at = Some(now.add_ms(AGAIN_MS));
         } else if is_for_drain && copied > 0 {
@@ -477,6 +490,13 @@ impl Inner {
             key: DirectoryKey::of(&listed.key),
         };
         let holders = (parts.directory)().holders(place);
+        let in_memory = holders
+            .iter()
+            .filter(|holder| holder.form.tier() != Tier::Disk);
+        let copiers: BTreeSet<NodeId> = in_memory
+            .map(|holder| holder.life.node)
+            .chain([me])
+            .collect();
         let holders = holders.into_iter().map(|holder| holder.life.node);
         let mut holders: BTreeSet<NodeId> =
             holders.filter(|node| !view.lost.contains(node)).collect();
@@ -488,7 +508,7 @@ impl Inner {
             (is_leaving(node), place.unwrap_or(usize::MAX), *node)
         };
         // Of those that hold it and can copy it, one does: who stays before who leaves, targets first.
-        let able = holders.iter().filter(|node| !is_down(node));
+        let able = holders.intersection(&copiers).filter(|node| !is_down(node));
         let is_mine = able.min_by_key(|node| rank(node)) == Some(&me);
         // While a node is down and not yet lost, it may come back with its copy.
         let held = holders.iter().filter(|node| !is_leaving(node)).count();
@@ -552,7 +572,7 @@ impl Inner {
         let deadline = parts.clock.deadline(STEP);
         let addresses: Vec<_> = frame.iter().map(|copy| copy.address).collect();
         let domain = domain_of(tag, arena);
-        let Ok(blocks) = parts.cache.hold(&domain, &addresses, deadline).await else {
+        let Ok(blocks) = parts.cache.peek(&domain, &addresses, deadline).await else {
             self.fail(u64::try_from(frame.len()).unwrap_or(0));
             let keys = frame.iter().map(|copy| copy.address.key);
             fates.others.extend(keys);

@@ -170,7 +170,8 @@ impl Inner {
             Some(arena) => {
                 let deadline = self.deadline(header.within_ms);
                 let domain = domain_of(header.domain, arena);
-                let lent = self.cache.get(&domain, &addresses, deadline).await;
+                let (wanted, _) = addresses.split_at(self.frame_length(&addresses));
+                let lent = self.cache.get(&domain, wanted, deadline).await;
                 lent.ok()
             }
         };
@@ -178,9 +179,24 @@ impl Inner {
             let found = vec![Found::Unsure; addresses.len()];
             return self.answer_read(&found, lives, Bytes::new());
         };
-        let (found, lent) = choose(blocks, &header, self.options.frame_bytes_max);
+        let (mut found, lent) = choose(blocks, &header, self.options.frame_bytes_max);
+        found.resize(addresses.len(), Found::Later);
         let payload = self.gather(lent).await?;
         self.answer_read(&found, lives, payload)
+    }
+
+    /// How many of these blocks to look up for one frame, so that none is read from disk only to be asked for again.
+    fn frame_length(&self, addresses: &[ultrakv_cache::BlockAddress]) -> usize {
+        let Some(disk) = self.cache.disk() else {
+            return addresses.len();
+        };
+        let mut bytes = 0;
+        let fitting = addresses.iter().take_while(|address| {
+            let is_first = bytes == 0;
+            bytes += disk.payload_bytes(&address.key).unwrap_or(0);
+            is_first || bytes <= self.options.frame_bytes_max
+        });
+        fitting.count()
     }
 
     fn answer_read(
@@ -286,8 +302,12 @@ pub(super) async fn act_here(
         cache.expect(domain, addresses, ms, deadline).await?;
         return Ok(vec![Code::Done; addresses.len()]);
     }
+    let disk = cache.disk().filter(|_| act == BlockAction::Remove);
+    if let Some(disk) = disk {
+        disk.loaded(deadline).await?;
+    }
     let found = cache.hold(domain, addresses, deadline).await?;
-    let found: Vec<bool> = found.iter().map(Option::is_some).collect();
+    let found = held_here(cache, domain, addresses, &found, false);
     let theirs: Vec<_> = addresses
         .iter()
         .zip(&found)
@@ -297,6 +317,11 @@ pub(super) async fn act_here(
     let mut codes = match act {
         BlockAction::Remove => {
             cache.remove(domain, &theirs, deadline).await?;
+            // A block that is not found may still have to be erased on disk, if an earlier attempt failed.
+            if let Some(disk) = disk.filter(|_| theirs.len() < addresses.len()) {
+                let keys = addresses.iter().map(|address| address.key).collect();
+                disk.erase(keys, deadline).await?;
+            }
             vec![Code::Done; theirs.len()]
         }
         BlockAction::Pin(number) => {
@@ -312,6 +337,25 @@ pub(super) async fn act_here(
         false => Code::Absent,
     };
     Ok(found.into_iter().map(code).collect())
+}
+
+/// For each block, whether it is `resident` or on disk. With `is_use`, one on disk is kept longer.
+pub(super) fn held_here(
+    cache: &CacheHandle,
+    domain: &Domain,
+    addresses: &[ultrakv_cache::BlockAddress],
+    resident: &[Option<LeasedBlock>],
+    is_use: bool,
+) -> Vec<bool> {
+    let is_on_disk = |key| {
+        cache
+            .disk()
+            .is_some_and(|disk| disk.holds(domain, key, is_use))
+    };
+    let blocks = addresses.iter().zip(resident);
+    blocks
+        .map(|(address, block)| block.is_some() || is_on_disk(&address.key))
+        .collect()
 }
 
 const fn code_of_pin(outcome: PinOutcome) -> Code {

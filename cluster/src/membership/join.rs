@@ -187,17 +187,24 @@ impl ReconcilerShared {
             .iter()
             .filter(|(service, _)| view.services().find(service).is_none());
         let set = missing.filter_map(|(service, group)| {
-            // Drawn here and used only by whoever is first with this sharing.
-            let secret = Secret::from_bytes(self.entropy.draw().ok()?);
             let sharing = match group {
                 Some(group) => Sharing::Group(group.clone()),
                 None => Sharing::Alone(service.clone()),
             };
-            Some(Command::ServiceSet(ServiceSet {
+            let saved = self.saved_domain(&sharing);
+            let set = |secret| ServiceSet {
                 service: service.clone(),
                 sharing,
                 secret,
-            }))
+            };
+            Some(match saved {
+                Some((secret, generation)) => Command::ServiceRestore {
+                    set: set(secret),
+                    generation,
+                },
+                // Drawn here and used only by whoever is first with this sharing.
+                None => Command::ServiceSet(set(Secret::from_bytes(self.entropy.draw().ok()?))),
+            })
         });
         set.collect()
     }

@@ -49,6 +49,9 @@ impl Reconciler {
         let directed = &self.directed;
         let before = directed.domains.load_full();
         let (now, ended) = before.follow(view.shared_services(), || directed.cache.open_arena());
+        if let Some(disk) = directed.cache.disk() {
+            disk.set_domains(now.tags());
+        }
         // Published first: from here on nothing of an old generation is named by this node's doors.
         directed.domains.store(Arc::new(now));
         let mut leftovers = directed.leftovers.lock();
@@ -90,7 +93,9 @@ impl ReconcilerShared {
         let deadline = self.clock.deadline(FREE_WITHIN);
         let freed = self.cache.purge(ended.held.arena, deadline).await;
         let entries = self.host.retire(ended.held.tag, deadline).await;
+        let is_saved = self.save_disk_state(deadline).await;
         match (freed, entries) {
+            _ if !is_saved => None,
             (Ok(freed), Ok(entries)) => Some(Purged {
                 blocks: freed.blocks,
                 entries,

@@ -52,6 +52,8 @@ pub struct MemberPlan {
     pub(crate) steward: StewardRules,
     pub(crate) blocks: BlockOptions,
     pub(crate) directory_bytes_max: u64,
+    /// Whether members keep blocks on disk, even if this one's disk tier could not be opened.
+    pub(crate) is_persistent: bool,
 }
 
 impl ClusterPlan {
@@ -71,7 +73,8 @@ impl ClusterPlan {
                 .collect(),
             quotas: quotas(settings),
             // Settings with certificates and without a data folder do not load.
-            member: data.and_then(|data| member(&settings.cluster, data)),
+            member: data
+                .and_then(|data| member(&settings.cluster, data, settings.persistence.enabled)),
             reports: None,
         }
     }
@@ -110,7 +113,7 @@ fn quotas(settings: &ultrakv_config::Settings) -> BTreeMap<String, Quota> {
         .collect()
 }
 
-fn member(settings: &ClusterSettings, data: PathBuf) -> Option<MemberPlan> {
+fn member(settings: &ClusterSettings, data: PathBuf, is_persistent: bool) -> Option<MemberPlan> {
     let certs = settings.certs.clone()?;
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
     let wide = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
@@ -150,5 +153,6 @@ fn member(settings: &ClusterSettings, data: PathBuf) -> Option<MemberPlan> {
             ..BlockOptions::default()
         },
         directory_bytes_max: settings.directory_bytes_max,
+        is_persistent,
     })
 }

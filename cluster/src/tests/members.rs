@@ -165,6 +165,7 @@ pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
     let any_port = "127.0.0.1:0".parse().unwrap();
     MemberPlan {
+        is_persistent: false,
         certs: home.join("certs"),
         data: home.join(data),
         bind: any_port,

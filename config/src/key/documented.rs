@@ -7,12 +7,11 @@ use crate::value::{Kind, Value};
 
 const NO_ADAPTING: &str =
     "every block uses the most compact codec that its service accepts, regardless of load";
-const NO_PERSISTENCE: &str = "the cache lives in memory and starts cold after a restart";
 const NO_DEVICES: &str = "blocks are stored in host memory; no accelerator memory is used";
 const NO_CLUSTER: &str = "clustering is enabled by cluster.certs, not by this setting";
 const NO_BACKEND: &str = "nodes communicate over QUIC and TCP";
 const NO_PROFILING: &str = "metrics are always collected and served on /metrics";
-const NO_WARMUP: &str = "the cache starts cold";
+const NO_WARMUP: &str = "the cache starts cold, unless persistence.enabled is set";
 const NO_BATCHES: &str =
     "requests are not batched; process.generations_concurrent_max sets how many run at once";
 
@@ -168,8 +167,18 @@ pub(super) const KEYS: &[Key] = &[
         "true",
         "memory is always measured; the budget depends on it",
     ),
-    not_yet("kv_cache.enable_persistence", Kind::Flag, NO_PERSISTENCE),
-    not_yet("kv_cache.persistence_path", Kind::Path, NO_PERSISTENCE),
+    alias(
+        "kv_cache.enable_persistence",
+        Kind::Flag,
+        "persistence.enabled",
+        "Alias of persistence.enabled.",
+    ),
+    alias(
+        "kv_cache.persistence_path",
+        Kind::Path,
+        "persistence.path",
+        "Alias of persistence.path.",
+    ),
     alias(
         "kv_cache.enable_prefetch",
         Kind::Flag,

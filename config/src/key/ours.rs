@@ -105,7 +105,7 @@ pub(super) const KEYS: &[Key] = &[
         "node.data",
         Kind::Path,
         node.data,
-        "Directory for cluster metadata; required with cluster.certs, otherwise unused."
+        "Directory for cluster metadata, and by default for the disk tier; required with cluster.certs."
     ),
     setting!(
         "cache.enabled",
@@ -406,7 +406,7 @@ pub(super) const KEYS: &[Key] = &[
         "limits.shutdown_timeout",
         TIME,
         limits.shutdown_timeout,
-        "At shutdown, time limit for requests in progress."
+        "At shutdown, time limit for requests in progress and then for writing memory to the disk tier."
     ),
     setting!(
         "limits.drain_timeout",

@@ -519,11 +519,9 @@ fn the_production_file_loads_as_it_is_and_carries_every_documented_key() {
     assert_eq!(loaded.settings.cache.bytes_max, 8 << 30);
     assert_eq!(loaded.settings.cache.block_tokens, 256);
     assert_eq!(loaded.settings.model.kv_dtype, KvDtype::F16);
-    assert!(
-        loaded
-            .warnings
-            .iter()
-            .any(|warning| warning.key == "kv_cache.enable_persistence")
+    assert_eq!(
+        loaded.settings.persistence_path(),
+        Some("/data/kv_cache".into())
     );
     for key in crate::key::file_keys() {
         if let Some(word) = key.path.strip_prefix("kv_cache.") {

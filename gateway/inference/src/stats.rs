@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Stopwatch;
-use ultrakv_actors::{ActorInfo, ActorState, ShardReport};
+use ultrakv_actors::{ActorInfo, ActorState, Disk, DiskReport, DiskStatus, ShardReport};
 use ultrakv_cache::ShardStats;
 use ultrakv_cluster::{Check, ClusterHandle};
 use ultrakv_config::Settings;
@@ -55,6 +55,10 @@ pub struct Figures {
     pub process: ProcessStats,
     /// Each shard; none when the shards did not answer.
     pub shards: Option<Vec<ShardReport>>,
+    /// The disk tier, if there is one.
+    pub disk: Option<DiskReport>,
+    /// Its state in a word: `none`, `loading`, `healthy` or `unhealthy`.
+    pub persistence: &'static str,
     /// The budget of the node.
     pub bytes_max: u64,
     /// The budget in tokens, when there is one.
@@ -75,6 +79,26 @@ pub struct Figures {
     pub uptime_seconds: f64,
 }
 
+fn describe_disk(disk: Option<&DiskReport>) -> String {
+    let Some(disk) = disk else {
+        return "memory only: the folder could not be opened".to_owned();
+    };
+    match disk.status {
+        DiskStatus::Loading => format!(
+            "loading: {} of {} segments",
+            disk.segments_loaded, disk.segments_found
+        ),
+        DiskStatus::Ready => format!(
+            "{} blocks in {} of {} bytes",
+            disk.blocks, disk.used_bytes, disk.limit_bytes
+        ),
+        _ => format!(
+            "memory only: the disk cannot be written: {}",
+            disk.last_error.as_deref().unwrap_or_default()
+        ),
+    }
+}
+
 impl Figures {
     /// Gathers them.
     pub async fn gather(sources: &StatsSources) -> Self {
@@ -93,6 +117,17 @@ impl Figures {
                 None => "the shards did not respond in time".to_owned(),
             },
         });
+        let disk = sources.cluster.cache().disk().map(Disk::report);
+        if sources.settings.persistence.enabled {
+            // A node without its disk still serves, so this check only informs.
+            let detail = describe_disk(disk.as_ref());
+            checks.push(Check {
+                name: "persistence",
+                ok: true,
+                entries_only: false,
+                detail,
+            });
+        }
         let draining = sources.draining.is_cancelled();
         checks.push(Check {
             name: "draining",
@@ -108,6 +143,13 @@ impl Figures {
         Self {
             process: sources.processor.stats(),
             shards,
+            persistence: match disk.as_ref().map(|disk| disk.status) {
+                None if !sources.settings.persistence.enabled => "none",
+                Some(DiskStatus::Loading) => "loading",
+                Some(DiskStatus::Ready) => "healthy",
+                _ => "unhealthy",
+            },
+            disk,
             bytes_max: sources.settings.cache.bytes_max,
             tokens_max: sources.settings.cache.tokens_max,
             checks,

@@ -8,7 +8,7 @@ use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use serde::Serialize;
-use ultrakv_actors::{ActorInfo, PrefetchReport};
+use ultrakv_actors::{ActorInfo, DiskReport, PrefetchReport};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::outbound::TargetReport;
 use ultrakv_gateway_inference::stats::{Figures, Standing};
@@ -106,6 +106,9 @@ struct StatusAnswer {
     used_bytes: u64,
     /// The budget.
     limit_bytes: u64,
+    /// The disk tier; null without one.
+    #[schema(value_type = Option<Object>)]
+    disk: Option<DiskReport>,
     /// Seconds since the gateway started.
     uptime_seconds: f64,
     /// Whether the node is shutting down.
@@ -245,6 +248,7 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusAn
         block_tokens: state.settings.cache.block_tokens,
         used_bytes: figures.cache().usage.bytes,
         limit_bytes: figures.bytes_max,
+        disk: figures.disk,
         uptime_seconds: figures.uptime_seconds,
         draining: figures.draining,
         warnings: warnings(&state).len(),

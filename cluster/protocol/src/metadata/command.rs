@@ -14,6 +14,7 @@ use ultrakv_config::StrategyOptions;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::access::{PinKey, QuotaRecord, TokenDigest};
+use super::deletions::DeletedBlock;
 use super::jobs::{JobId, JobKind, JobState};
 use super::member::{Addresses, MemberCapacity, MemberState, VersionRange};
 use super::services::{Secret, Sharing};
@@ -133,6 +134,27 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "StrategyOptions::is_empty")]
         options: StrategyOptions,
     },
+    /// As `ServiceSet`, but a domain that is new starts at this generation.
+    ServiceRestore {
+        /// The service, with the secret that its domain had.
+        set: ServiceSet,
+        /// How often its domain was purged.
+        generation: u64,
+    },
+    /// Blocks were deleted while these members were down.
+    DeletionsMissed {
+        /// The members.
+        nodes: Vec<NodeId>,
+        /// The blocks.
+        blocks: Vec<DeletedBlock>,
+    },
+    /// A member has applied the deletions that it missed.
+    DeletionsApplied {
+        /// The member.
+        node: NodeId,
+        /// The log index of the last one that it applied.
+        index: u64,
+    },
 }
 
 impl Command {
@@ -140,6 +162,9 @@ impl Command {
     #[must_use]
     pub const fn since(&self) -> u16 {
         match self {
+            Self::ServiceRestore { .. }
+            | Self::DeletionsMissed { .. }
+            | Self::DeletionsApplied { .. } => 3,
             Self::StrategySet { .. } => 2,
             _ => 1,
         }

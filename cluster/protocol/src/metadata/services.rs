@@ -91,6 +91,12 @@ pub struct Keyring {
 }
 
 impl Keyring {
+    /// The secret, for a node that has to keep it without a log.
+    #[must_use]
+    pub const fn secret(&self) -> Secret {
+        self.secret
+    }
+
     /// The domain of callers with this salt at the present generation.
     #[must_use]
     pub fn effective(&self, salt: &[u8]) -> EffectiveDomain {
@@ -196,7 +202,7 @@ impl Services {
         self.services.values().any(|used| used == sharing)
     }
 
-    pub(super) fn set(&mut self, set: &ServiceSet) -> Outcome {
+    pub(super) fn set(&mut self, set: &ServiceSet, generation: u64) -> Outcome {
         if !is_name(&set.service) || !is_name(set.sharing.name()) {
             return Outcome::Refused(Refusal::Field {
                 field: FieldName::Name,
@@ -219,7 +225,7 @@ impl Services {
             .entry(set.sharing.clone())
             .or_insert_with(|| Keyring {
                 secret: set.secret,
-                generation: 0,
+                generation,
                 waiting: BTreeMap::new(),
             });
         self.forget_unused(former);

@@ -10,7 +10,8 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use super::ClusterId;
 use super::access::Access;
-use super::command::{Command, Found, JobCreate, MemberStart};
+use super::command::{Command, Found, JobCreate, MemberStart, PinSet, ServiceSet};
+use super::deletions::{Deletions, MissedDeletions};
 use super::entry::Entry;
 use super::jobs::{Job, Jobs};
 use super::member::{MemberState, Members};
@@ -30,6 +31,9 @@ pub(super) struct Core {
     pub(super) services: Arc<Services>,
     pub(super) access: Arc<Access>,
     pub(super) jobs: Arc<Jobs>,
+    /// Left out while empty, so that builds that do not know it can read the snapshot.
+    #[serde(default, skip_serializing_if = "Deletions::is_empty")]
+    pub(super) deletions: Arc<Deletions>,
     /// Written to snapshots in pieces of their own.
     #[serde(skip)]
     pub(super) slots: Arc<Slots>,
@@ -101,6 +105,12 @@ impl View {
     #[must_use]
     pub fn jobs(&self) -> &Jobs {
         &self.core.jobs
+    }
+
+    /// The block deletions that a member missed, if any.
+    #[must_use]
+    pub fn missed_deletions(&self, node: NodeId) -> Option<&MissedDeletions> {
+        self.core.deletions.0.get(&node)
     }
 
     /// The drain that emptied a member, which stayed and was given nothing since.
@@ -236,9 +246,8 @@ impl State {
             } => self.node_down(index, *life, *changed_index),
             Command::MemberLeave { life } => self.member_leave(index, *life),
             Command::VersionRaise { from, to } => self.raise(*from, *to),
-            Command::ServiceSet(set) => self.service(&set.service, |core| {
-                Arc::make_mut(&mut core.services).set(set)
-            }),
+            Command::ServiceSet(set) => self.service_set(set, 0),
+            Command::ServiceRestore { set, generation } => self.service_set(set, *generation),
             Command::ServiceRemove { service } => self.service(service, |core| {
                 Arc::make_mut(&mut core.access).forget_service(service);
                 Arc::make_mut(&mut core.services).remove(service)
@@ -264,14 +273,14 @@ impl State {
                 Outcome::Refused(Refusal::UnknownService)
             }
             Command::QuotaSet(set) => Arc::make_mut(&mut core.access).set_quota(set, index),
-            Command::PinSet(set) if core.services.keyring(&set.pin.sharing).is_none() => {
-                Outcome::Refused(Refusal::UnknownService)
+            Command::PinSet(set) => self.pin_set(set),
+            Command::DeletionsMissed { nodes, blocks } => {
+                let members = core.members.present().map(|(node, _)| node);
+                let members = members.filter(|node| nodes.contains(node));
+                Arc::make_mut(&mut core.deletions).add(members, blocks, index)
             }
-            Command::PinSet(set) => {
-                let services = core.services.iter();
-                let sharers = services.filter(|(_, sharing, _)| **sharing == set.pin.sharing);
-                let sharers = sharers.map(|(service, _, _)| service);
-                Arc::make_mut(&mut core.access).set_pin(set, sharers)
+            Command::DeletionsApplied { node, index } => {
+                Arc::make_mut(&mut core.deletions).confirm(*node, *index)
             }
             Command::SlotChange(change) => {
                 Arc::make_mut(&mut core.slots).change(change, &core.members)
@@ -290,6 +299,23 @@ impl State {
         }
     }
 
+    fn service_set(&mut self, set: &ServiceSet, generation: u64) -> Outcome {
+        self.service(&set.service, |core| {
+            Arc::make_mut(&mut core.services).set(set, generation)
+        })
+    }
+
+    fn pin_set(&mut self, set: &PinSet) -> Outcome {
+        let core = &mut self.view.core;
+        if core.services.keyring(&set.pin.sharing).is_none() {
+            return Outcome::Refused(Refusal::UnknownService);
+        }
+        let services = core.services.iter();
+        let sharers = services.filter(|(_, sharing, _)| **sharing == set.pin.sharing);
+        let sharers = sharers.map(|(service, _, _)| service);
+        Arc::make_mut(&mut core.access).set_pin(set, sharers)
+    }
+
     fn node_down(&mut self, index: u64, life: Incarnation, changed_index: u64) -> Outcome {
         let core = &mut self.view.core;
         let outcome = Arc::make_mut(&mut core.members).down(life, changed_index, index);
@@ -303,6 +329,7 @@ impl State {
         let core = &mut self.view.core;
         let outcome = Arc::make_mut(&mut core.members).leave(life, index);
         if outcome == Outcome::Applied(Done::Set) {
+            Arc::make_mut(&mut core.deletions).confirm(life.node, index);
             self.close(life.node);
         }
         outcome
@@ -458,6 +485,7 @@ impl Core {
             && self.services.is_valid()
             && self.access.is_valid()
             && self.jobs.is_valid()
+            && self.deletions.is_valid()
             && self.slots.is_valid(&self.members)
     }
 }

@@ -28,8 +28,9 @@ impl Session {
         let window_bytes = WINDOW_BYTES_MAX.min(budget_bytes / 32);
         let addresses = request.item_addresses();
         let is_one_window = window_length(&request.items, window_bytes) == addresses.len();
+        let mut is_resident = Vec::new();
         if !is_one_window {
-            cluster.touch(domain, &addresses, deadline).await?;
+            is_resident = cluster.touch(domain, &addresses, deadline).await?;
         }
         let (mut items, mut addresses) = (request.items.as_slice(), addresses.as_slice());
         let mut loaded = 0_u32;
@@ -41,6 +42,13 @@ impl Session {
             let blocks = cluster
                 .lend(domain, wanted, is_one_window, deadline)
                 .await?;
+            let later = addresses
+                .iter()
+                .zip(is_resident.iter().skip(request.items.len() - items.len()));
+            let absent = later
+                .filter(|(_, is_resident)| !**is_resident)
+                .map(|(address, _)| address);
+            cluster.cache().read_ahead(domain, absent);
             let mut sending = SendReservation::new(&shared.sending_bytes);
             for ((item, address), block) in window.iter().zip(wanted).zip(blocks) {
                 let Some(block) = block else {

@@ -174,7 +174,7 @@ pub(super) struct Components {
     /// `absent`: the node caches in host memory.
     #[schema(example = "absent")]
     gpu: &'static str,
-    /// `none`: the cache lives in memory and a restarted node starts empty.
+    /// The disk tier: `none`, `loading`, `healthy`, or `unhealthy` if new blocks are cached in memory only.
     #[schema(example = "none")]
     persistence: &'static str,
 }
@@ -317,7 +317,7 @@ impl From<&Figures> for HealthAnswer {
             components: Components {
                 cache: word(figures.shards.is_some()),
                 gpu: "absent",
-                persistence: "none",
+                persistence: figures.persistence,
             },
             metrics: HealthMetrics {
                 memory_usage: figures.memory_ratio(),

@@ -34,6 +34,8 @@ pub(super) struct SettingsAnswer {
     enable_prefetch: bool,
     /// The most blocks to read ahead.
     prefetch_size: u32,
+    /// Whether the node has a disk tier.
+    enable_persistence: bool,
 }
 
 impl SettingsAnswer {
@@ -73,6 +75,7 @@ impl SettingsAnswer {
             },
             enable_prefetch: cache.prefetch,
             prefetch_size: storage.map_or(0, |storage| storage.prefetch_blocks()),
+            enable_persistence: state.cluster.cache().disk().is_some(),
         }
     }
 }

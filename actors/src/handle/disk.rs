@@ -1,0 +1,194 @@
+//! The handle's use of the disk tier: serving misses from it, promoting what was read, and writing memory to it before a stop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Semaphore};
+use ultrakv_cache::{BlockAddress, Pin};
+
+use super::{Admission, BlockPut, CacheHandle};
+use crate::clock::Deadline;
+use crate::persistence::DiskBlock;
+use crate::shard::{BlockLease, BlockPage, Condition, ShardMsg};
+use crate::{Disk, Domain, RequestError};
+
+/// Reads whose blocks wait to be promoted. The blocks of further reads stay on disk only.
+const PROMOTIONS_MAX: usize = 4;
+const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
+/// Blocks that a shard hands to the disk in one turn before a stop.
+const PERSIST_BLOCKS: u32 = 256;
+
+/// The disk tier of a handle.
+pub(crate) struct DiskTier {
+    disk: Disk,
+    /// How many blocks are read ahead; 0 for none.
+    read_ahead_blocks: u32,
+    promotions: Arc<Semaphore>,
+    /// Promotions take turns, so that each block of a chain finds its parent.
+    order: Arc<Mutex<()>>,
+}
+
+impl DiskTier {
+    pub(crate) fn new(disk: Disk, read_ahead_blocks: u32) -> Self {
+        Self {
+            disk,
+            read_ahead_blocks,
+            promotions: Arc::new(Semaphore::new(PROMOTIONS_MAX)),
+            order: Arc::default(),
+        }
+    }
+}
+
+impl CacheHandle {
+    /// The disk tier, if the node has one.
+    #[must_use]
+    pub fn disk(&self) -> Option<&Disk> {
+        self.inner.disk.as_ref().map(|tier| &tier.disk)
+    }
+
+    /// Hints that these blocks, which are not in memory, will be read soon and in this order.
+    pub fn read_ahead<'a>(
+        &self,
+        domain: &Domain,
+        addresses: impl Iterator<Item = &'a BlockAddress>,
+    ) {
+        let Some(tier) = self
+            .inner
+            .disk
+            .as_ref()
+            .filter(|tier| tier.read_ahead_blocks > 0)
+        else {
+            return;
+        };
+        let blocks_max = domain
+            .read_ahead_blocks_max
+            .unwrap_or(tier.read_ahead_blocks);
+        let keys = addresses.zip(0..blocks_max).map(|(address, _)| address.key);
+        let keys: Vec<_> = keys
+            .filter(|key| tier.disk.holds(domain, key, false))
+            .collect();
+        if !keys.is_empty() {
+            tier.disk.read_ahead(keys);
+        }
+    }
+
+    /// Fills the gaps in `leases` from disk, and returns those blocks as they would be promoted.
+    pub(super) async fn read_missing(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        leases: &mut [Option<BlockLease>],
+        deadline: Deadline,
+    ) -> Result<Vec<BlockPut>, RequestError> {
+        let Some(disk) = self.disk() else {
+            return Ok(Vec::new());
+        };
+        let mut missing = Vec::new();
+        for (address, lease) in addresses
+            .iter()
+            .zip(leases)
+            .filter(|(_, lease)| lease.is_none())
+        {
+            missing.push(((*address, lease), address.key));
+        }
+        let blocks = disk.read(domain, missing, deadline).await?;
+        let mut puts = Vec::with_capacity(blocks.len());
+        for ((address, lease), DiskBlock { record, payload }) in blocks {
+            let (header, ttl_ms) = (record.header, disk.ttl_ms(record.expires_unix_ms));
+            let extents = vec![payload.clone()];
+            *lease = Some(BlockLease {
+                header,
+                extents,
+                ttl_ms,
+            });
+            puts.push(BlockPut {
+                address,
+                parent: record.parent,
+                depth: record.depth.into(),
+                header,
+                payload,
+                pin: Pin::None,
+                ttl_ms,
+            });
+        }
+        Ok(puts)
+    }
+
+    /// Counts a use of blocks that were read from disk, and copies them into memory in the background.
+    pub(super) fn promote_later(&self, domain: Domain, puts: Vec<BlockPut>) {
+        let Some(tier) = self.inner.disk.as_ref().filter(|_| !puts.is_empty()) else {
+            return;
+        };
+        puts.iter()
+            .for_each(|put| tier.disk.store().touch(&put.address.key));
+        let Ok(permit) = Arc::clone(&tier.promotions).try_acquire_owned() else {
+            return;
+        };
+        let (cache, order, deadline) = (
+            self.clone(),
+            Arc::clone(&tier.order),
+            tier.disk.deadline(PROMOTE_WITHIN),
+        );
+        tokio::spawn(async move {
+            let _turn = order.lock().await;
+            cache.promote(&domain, puts, deadline).await;
+            drop(permit);
+        });
+    }
+
+    /// Copies a block from disk into memory, and returns whether it was on disk.
+    pub(super) async fn promote_now(
+        &self,
+        domain: &Domain,
+        address: BlockAddress,
+        deadline: Deadline,
+    ) -> Result<bool, RequestError> {
+        let puts = self
+            .read_missing(domain, &[address], &mut [None], deadline)
+            .await?;
+        let is_on_disk = !puts.is_empty();
+        self.promote(domain, puts, deadline).await;
+        Ok(is_on_disk)
+    }
+
+    async fn promote(&self, domain: &Domain, puts: Vec<BlockPut>, deadline: Deadline) {
+        // The reader may accept a greater loss than these blocks' keys stand for.
+        let domain = domain.for_bytes(domain.encoding());
+        for put in puts {
+            let condition = Condition::OnDisk(put.address.key, put.header.checksum);
+            if let Ok(Admission::Pages(writer)) =
+                self.reserve_if(&domain, &put, condition, deadline).await
+            {
+                // A block that is not promoted is still on disk.
+                let _ = writer.put(&put, deadline).await;
+            }
+        }
+    }
+
+    /// The disk, if `shard` is the number under which it is listed: the one after the last shard's.
+    pub(super) fn disk_at(&self, shard: usize) -> Option<&Disk> {
+        self.disk().filter(|_| shard == self.shards())
+    }
+
+    /// Writes the blocks in memory to disk and syncs it, as far as the time allows. Does nothing without a disk tier.
+    ///
+    /// # Errors
+    /// If it did not finish. What it wrote is kept.
+    pub async fn persist(&self, deadline: Deadline) -> Result<(), RequestError> {
+        let Some(disk) = self.disk().filter(|disk| disk.store().is_writable()) else {
+            return Ok(());
+        };
+        for shard in self.inner.shards.iter() {
+            let mut next = Some(0);
+            while let Some(from) = next {
+                let (permit, page) = (shard.gate.order()?, (from, PERSIST_BLOCKS));
+                let page: BlockPage = shard
+                    .ask(&permit, page, deadline, ShardMsg::Persist)
+                    .await?;
+                disk.flush(false, deadline).await?;
+                next = page.next;
+            }
+        }
+        disk.flush(true, deadline).await
+    }
+}

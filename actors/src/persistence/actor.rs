@@ -1,0 +1,70 @@
+//! The persistence actor: writes the queue to disk, runs other writes in between, and does periodic maintenance.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::task::spawn_blocking;
+use ultrakv_disk::Store;
+
+use super::{Disk, meters};
+
+/// Time between two rounds of maintenance. What was written is synced by the next one.
+const TICK: Duration = Duration::from_secs(1);
+
+pub(crate) enum PersistenceMsg {
+    /// Blocks are queued. At most one at a time.
+    Write,
+    /// A job; each holds a permit.
+    Run(Box<dyn FnOnce(&Store) + Send>),
+    Tick,
+}
+
+impl ractor::Message for PersistenceMsg {}
+
+pub(crate) struct PersistenceActor(pub(crate) Disk);
+
+impl Actor for PersistenceActor {
+    type Msg = PersistenceMsg;
+    type State = ();
+    type Arguments = ();
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<PersistenceMsg>,
+        (): (),
+    ) -> Result<(), ActorProcessingErr> {
+        let inner = &self.0.inner;
+        inner.actor.store(Some(Arc::new(myself.clone())));
+        myself.send_message(PersistenceMsg::Write)?;
+        myself.send_message(PersistenceMsg::Tick)?;
+        Ok(())
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<PersistenceMsg>,
+        message: PersistenceMsg,
+        (): &mut (),
+    ) -> Result<(), ActorProcessingErr> {
+        let disk = &self.0;
+        let (store, now) = (Arc::clone(&disk.inner.store), disk.now());
+        match message {
+            PersistenceMsg::Write => {
+                disk.inner.is_woken.store(false, Ordering::SeqCst);
+                // One batch at a time, so that jobs are not starved.
+                if spawn_blocking(move || store.write_queued(now)).await? {
+                    disk.wake();
+                }
+            }
+            PersistenceMsg::Run(job) => spawn_blocking(move || job(&store)).await?,
+            PersistenceMsg::Tick => {
+                spawn_blocking(move || store.maintain(now)).await?;
+                meters::publish(&disk.report());
+                myself.send_after(TICK, || PersistenceMsg::Tick);
+            }
+        }
+        Ok(())
+    }
+}

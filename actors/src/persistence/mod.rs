@@ -1,0 +1,405 @@
+//! The disk tier at run time: its handle, and the actor that writes to it.
+//!
+//! ```text
+//!   ShardActor ── evicted pages, on loan ──► queue ── PersistenceActor ──► segments
+//!        ▲                                     │                              │
+//!        └──── promotion ◄──── reader ◄────────┴───────── reader threads ─────┘
+//! ```
+//!
+//! All state is in the [`Store`], so a restart of the actor loses nothing. Writes run one at a time, in the actor; reads do not
+//! pass through it.
+
+mod actor;
+mod meters;
+mod read;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use ractor::ActorRef;
+use tokio::sync::{Semaphore, oneshot, watch};
+use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, Pin};
+use ultrakv_disk::{Folder, Observer, OpenError, Record, Report, Storage, Store, Summary};
+
+pub(crate) use actor::PersistenceActor;
+use actor::PersistenceMsg;
+pub(crate) use read::DiskBlock;
+
+use crate::clock::{Clock, Deadline};
+use crate::{BlockLease, BlockPage, BlockWatcher, BootId, Domain, DomainTag, RequestError};
+
+/// The default budget is this many times the memory, but at most this percentage of the space that is available.
+const MEMORY_MULTIPLE: u64 = 10;
+const AVAILABLE_PERCENT: u64 = 80;
+/// Jobs in the actor's mailbox.
+const JOBS_MAX: usize = 256;
+
+/// A node's disk tier; clones are the same one. It holds nothing and accepts nothing until [`Disk::load`] has finished.
+#[derive(Clone, Debug)]
+pub struct Disk {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    store: Arc<Store>,
+    clock: Clock,
+    /// Arena numbers last as long as the process; tags are what is stored.
+    domains: ArcSwap<BTreeMap<ArenaId, DomainTag>>,
+    announcer: ArcSwapOption<Announcer>,
+    actor: ArcSwapOption<ActorRef<PersistenceMsg>>,
+    /// Set while a `Write` message is on its way.
+    is_woken: AtomicBool,
+    is_loaded: watch::Sender<bool>,
+    jobs: Arc<Semaphore>,
+    reads: read::Reads,
+}
+
+/// Reports the disk's blocks as those of one more shard, after the last real one.
+#[derive(Debug)]
+struct Announcer {
+    watcher: Arc<dyn BlockWatcher>,
+    shard: usize,
+    life: BootId,
+}
+
+impl Observer for Announcer {
+    fn added(&self, key: &BlockKey, slot: u16, codec: Codec) {
+        self.watcher.listed(self.shard, key, slot, codec);
+    }
+
+    fn removed(&self, key: &BlockKey, slot: u16) {
+        self.watcher.vanished(self.shard, key, slot);
+    }
+}
+
+impl Disk {
+    /// Opens the folder and checks its format. Without `bytes_max`, the budget follows from `memory_bytes`. Blocks.
+    ///
+    /// # Errors
+    /// If the folder cannot be used, or has a newer format.
+    pub fn open(
+        path: &Path,
+        bytes_max: Option<u64>,
+        memory_bytes: u64,
+        clock: Clock,
+    ) -> Result<Self, OpenError> {
+        // If the folder cannot be used, these stay: the tier is not ready.
+        meters::describe();
+        meters::publish(&Report::default());
+        Self::on(
+            Arc::new(Folder::open(path)?),
+            bytes_max,
+            memory_bytes,
+            clock,
+        )
+    }
+
+    pub(crate) fn on(
+        storage: Arc<dyn Storage>,
+        bytes_max: Option<u64>,
+        memory_bytes: u64,
+        clock: Clock,
+    ) -> Result<Self, OpenError> {
+        let store = Store::open(storage, |available_bytes| {
+            let wanted = memory_bytes.saturating_mul(MEMORY_MULTIPLE);
+            bytes_max.unwrap_or(wanted.min(available_bytes / 100 * AVAILABLE_PERCENT))
+        })?;
+        let inner = Inner {
+            store: Arc::new(store),
+            clock,
+            domains: ArcSwap::default(),
+            announcer: ArcSwapOption::empty(),
+            actor: ArcSwapOption::empty(),
+            is_woken: AtomicBool::new(false),
+            is_loaded: watch::Sender::new(false),
+            jobs: Arc::new(Semaphore::new(JOBS_MAX)),
+            reads: read::Reads::default(),
+        };
+        Ok(Self {
+            inner: Arc::new(inner),
+        })
+    }
+
+    pub(crate) fn announce_to(&self, watcher: Arc<dyn BlockWatcher>, shard: usize, life: BootId) {
+        let announcer = Announcer {
+            watcher,
+            shard,
+            life,
+        };
+        self.inner.announcer.store(Some(Arc::new(announcer)));
+    }
+
+    /// Names the domain of every open arena. Blocks of other domains are not stored or loaded.
+    pub fn set_domains(&self, domains: BTreeMap<ArenaId, DomainTag>) {
+        self.inner.domains.store(Arc::new(domains));
+    }
+
+    /// Loads the index, and makes the blocks visible except for those that were `deleted` while this node was away; `None` stands
+    /// for all. Returns whether it succeeded; if not, nothing is visible and it can be repeated.
+    pub async fn load(&self, deleted: Option<Vec<BlockKey>>) -> bool {
+        let disk = self.clone();
+        let load = move |store: &Store| {
+            let watch = disk.inner.clock.stopwatch();
+            store.load(disk.now());
+            let is_clean = match deleted {
+                Some(keys) => {
+                    keys.iter().for_each(|key| store.forget(key, disk.now()));
+                    store.erase(&keys)
+                }
+                None => store.clear(),
+            };
+            if is_clean {
+                disk.activate();
+                let (blocks, seconds) = (store.report().blocks, watch.elapsed().as_secs_f64());
+                tracing::info!(blocks, seconds, "the disk tier is loaded");
+            }
+            is_clean
+        };
+        self.run(Deadline::NEVER, load).await == Ok(true)
+    }
+
+    fn activate(&self) {
+        self.drop_ended_domains();
+        let (store, announcer) = (&self.inner.store, self.inner.announcer.load_full());
+        store.activate(
+            announcer
+                .clone()
+                .map(|announcer| -> Arc<dyn Observer> { announcer }),
+        );
+        if let Some(announcer) = announcer {
+            announcer.watcher.began(announcer.shard, announcer.life);
+        }
+        self.inner.is_loaded.send_replace(true);
+    }
+
+    fn drop_ended_domains(&self) -> u64 {
+        let tags: Vec<DomainTag> = self.inner.domains.load().values().copied().collect();
+        self.inner.store.retain_domains(&tags)
+    }
+
+    /// Whether [`Disk::load`] has succeeded.
+    #[must_use]
+    pub fn is_loaded(&self) -> bool {
+        *self.inner.is_loaded.borrow()
+    }
+
+    /// Waits until [`Disk::load`] has succeeded.
+    ///
+    /// # Errors
+    /// At the deadline.
+    pub async fn loaded(&self, deadline: Deadline) -> Result<(), RequestError> {
+        let mut is_loaded = self.inner.is_loaded.subscribe();
+        self.until(deadline, is_loaded.wait_for(|is| *is))
+            .await
+            .map(drop)
+    }
+
+    /// What [`Disk::save_state`] saved in an earlier run. Blocks.
+    #[must_use]
+    pub fn saved_state(&self) -> Option<Vec<u8>> {
+        self.inner.store.saved_state()
+    }
+
+    /// Saves a few bytes for the next run, and returns whether that run is safe from reading older ones.
+    pub async fn save_state(&self, state: Vec<u8>, deadline: Deadline) -> bool {
+        let save = move |store: &Store| store.save_state(&state).is_ok();
+        self.run(deadline, save).await == Ok(true)
+    }
+
+    /// Removes all blocks, and returns whether it succeeded.
+    pub async fn clear(&self, deadline: Deadline) -> bool {
+        self.run(deadline, Store::clear).await == Ok(true)
+    }
+
+    /// The current figures.
+    #[must_use]
+    pub fn report(&self) -> Report {
+        self.inner.store.report()
+    }
+
+    /// Whether a block of this domain is here. With `is_use`, it survives the next reclamation of its segment.
+    #[must_use]
+    pub fn holds(&self, domain: &Domain, key: &BlockKey, is_use: bool) -> bool {
+        let is_here = self.find(key).is_some_and(|found| found.is_in(&domain.tag));
+        if is_here && is_use {
+            self.inner.store.touch(key);
+        }
+        is_here
+    }
+
+    /// The length of a block's payload, if it is here.
+    #[must_use]
+    pub fn payload_bytes(&self, key: &BlockKey) -> Option<u64> {
+        self.find(key).map(|found| found.length.into())
+    }
+
+    pub(crate) fn find(&self, key: &BlockKey) -> Option<Summary> {
+        self.inner.store.find(key, self.now())
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.inner.store
+    }
+
+    /// Takes a block from a shard, and keeps its lease until it is written. It never waits.
+    pub(crate) fn demote(&self, block: &Listed, lease: BlockLease) {
+        let Some(domain) = self.inner.domains.load().get(&block.arena).copied() else {
+            return;
+        };
+        let now = self.now();
+        let record = Record {
+            key: block.key,
+            run: block.run,
+            parent: block.parent,
+            slot: block.slot,
+            depth: block.depth,
+            domain,
+            expires_unix_ms: lease.ttl_ms.map_or(u64::MAX, |ms| now.saturating_add(ms)),
+            header: lease.header,
+        };
+        self.inner.store.offer(record, lease.extents, now);
+        self.wake();
+    }
+
+    /// Makes a block unreadable; [`Disk::erase`] makes that last.
+    pub(crate) fn forget(&self, key: &BlockKey) {
+        self.inner.store.forget(key, self.now());
+    }
+
+    /// Makes the removal of these blocks survive a restart. It removes none itself.
+    ///
+    /// # Errors
+    /// If one of them could still return.
+    pub async fn erase(&self, keys: Vec<BlockKey>, deadline: Deadline) -> Result<(), RequestError> {
+        let is_erased = self.run(deadline, move |store| store.erase(&keys)).await?;
+        is_erased.then_some(()).ok_or(RequestError::Stopped)
+    }
+
+    /// Removes the blocks of domains that were purged, and returns how many there were.
+    pub(crate) async fn purge(&self, deadline: Deadline) -> Result<u64, RequestError> {
+        let disk = self.clone();
+        self.run(deadline, move |_| disk.drop_ended_domains()).await
+    }
+
+    /// Waits until the queue is written, and with `sync` until it is durable.
+    pub(crate) async fn flush(&self, sync: bool, deadline: Deadline) -> Result<(), RequestError> {
+        let now = self.now();
+        while self
+            .run(deadline, move |store| store.write_queued(now))
+            .await?
+        {}
+        if sync {
+            self.run(deadline, move |store| store.maintain(now)).await?;
+        }
+        Ok(())
+    }
+
+    /// The disk's incarnation in the directory, which is the node's.
+    fn life(&self) -> Result<BootId, RequestError> {
+        let announcer = self.inner.announcer.load_full();
+        Ok(announcer.ok_or(RequestError::Stopped)?.life)
+    }
+
+    /// Tells the watcher of one page of blocks, which the result does not repeat.
+    pub(crate) fn announce(&self, from: u32, blocks_max: u32) -> Result<BlockPage, RequestError> {
+        let (life, next) = (self.life()?, self.inner.store.announce(from, blocks_max));
+        Ok(BlockPage {
+            life,
+            blocks: Vec::new(),
+            next,
+        })
+    }
+
+    /// One page of blocks.
+    pub(crate) async fn list(
+        &self,
+        from: u32,
+        blocks_max: u32,
+        deadline: Deadline,
+    ) -> Result<BlockPage, RequestError> {
+        self.loaded(deadline).await?;
+        let (records, next) = self
+            .run(deadline, move |store| store.list(from, blocks_max))
+            .await?;
+        let domains = self.inner.domains.load();
+        let listed = records.into_iter().filter_map(|record| {
+            Some(Listed {
+                key: record.key,
+                slot: record.slot,
+                run: record.run,
+                parent: record.parent,
+                depth: record.depth,
+                arena: *domains.iter().find(|(_, tag)| **tag == record.domain)?.0,
+                pin: Pin::None,
+                ttl_ms: self.ttl_ms(record.expires_unix_ms),
+                payload_bytes: record.header.payload_bytes,
+                codec: record.header.codec,
+            })
+        });
+        Ok(BlockPage {
+            life: self.life()?,
+            blocks: listed.collect(),
+            next,
+        })
+    }
+
+    pub(crate) fn ttl_ms(&self, expires_unix_ms: u64) -> Option<u64> {
+        let expires = Some(expires_unix_ms).filter(|at| *at < u64::MAX);
+        expires.map(|at| at.saturating_sub(self.now()))
+    }
+
+    /// Expiry on disk is by the wall clock, the only one that runs across restarts.
+    fn now(&self) -> u64 {
+        self.inner.clock.unix().0
+    }
+
+    pub(crate) fn deadline(&self, within: Duration) -> Deadline {
+        self.inner.clock.deadline(within)
+    }
+
+    async fn until<T>(
+        &self,
+        deadline: Deadline,
+        future: impl Future<Output = T>,
+    ) -> Result<T, RequestError> {
+        let outcome = tokio::time::timeout(self.inner.clock.remaining(deadline), future).await;
+        outcome.map_err(|_| RequestError::Deadline)
+    }
+
+    /// Has the actor run a blocking job between two writes.
+    async fn run<T: Send + 'static>(
+        &self,
+        deadline: Deadline,
+        job: impl FnOnce(&Store) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let permit = Arc::clone(&self.inner.jobs).try_acquire_owned();
+        let (permit, (reply, answer)) =
+            (permit.map_err(|_| RequestError::Busy)?, oneshot::channel());
+        self.send(PersistenceMsg::Run(Box::new(move |store| {
+            // The caller may have given up.
+            let _ = reply.send(job(store));
+            drop(permit);
+        })));
+        self.until(deadline, answer)
+            .await?
+            .map_err(|_| RequestError::Stopped)
+    }
+
+    fn wake(&self) {
+        if !self.inner.is_woken.swap(true, Ordering::SeqCst) {
+            self.send(PersistenceMsg::Write);
+        }
+    }
+
+    fn send(&self, message: PersistenceMsg) {
+        if let Some(actor) = &*self.inner.actor.load() {
+            // A dropped job answers `Stopped`, and a restarted actor looks at the queue by itself.
+            let _ = actor.send_message(message);
+        }
+    }
+}

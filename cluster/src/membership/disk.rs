@@ -1,0 +1,188 @@
+//! Keeps this node's disk tier consistent with the metadata: it is loaded only once the node knows which domains exist and which
+//! deletions it missed.
+//!
+//! A node without a cluster keeps its metadata in memory, so it saves its domains' secrets beside the blocks.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use ultrakv_actors::{CacheHandle, Deadline, Disk};
+use ultrakv_cache::BlockAddress;
+use ultrakv_cluster_protocol::metadata::{Command, MissedDeletions, Secret, Sharing, View};
+use ultrakv_wire::BootId;
+
+use super::{Reconciler, ReconcilerShared};
+
+/// The time for one step; a failed one is repeated by a later turn.
+const STEP: Duration = Duration::from_secs(10);
+/// Blocks that one message to the shards removes.
+const REMOVE_BLOCKS_MAX: usize = 1_024;
+
+/// The file in a member's data folder that holds the token of its disk tier.
+const TOKEN_FILE: &str = "disk-token";
+
+/// The contents of the disk tier's state file, as MessagePack.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct DiskState {
+    /// A member's token; none on a node without a cluster.
+    token: Option<String>,
+    /// The secret and generation of each domain of a node without a cluster.
+    domains: Vec<(Sharing, Secret, u64)>,
+}
+
+/// What a start finds out about the disk tier.
+#[derive(Debug, Default)]
+pub(crate) struct FoundDisk {
+    saved: DiskState,
+    /// If it differs from the saved one, the member ran without this folder, whose blocks may have been deleted meanwhile.
+    token: Option<String>,
+}
+
+impl FoundDisk {
+    /// Reads the saved state, and keeps a member's token only if its disk tier has the same. Blocks.
+    pub(crate) fn read(cache: &CacheHandle, data: Option<&Path>, boot: BootId) -> io::Result<Self> {
+        let bytes = cache.disk().and_then(Disk::saved_state);
+        let saved = bytes.and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
+        let saved: DiskState = saved.unwrap_or_default();
+        let Some(path) = data.map(|data| data.join(TOKEN_FILE)) else {
+            return Ok(Self { saved, token: None });
+        };
+        let mut token = fs::read_to_string(&path).ok();
+        if token != saved.token || token.is_none() && cache.disk().is_some() {
+            fs::write(&path, token.insert(boot.to_string()))?;
+            fs::File::open(&path)?.sync_all()?;
+        }
+        Ok(Self { saved, token })
+    }
+}
+
+impl Reconciler {
+    /// Loads the disk tier and applies missed deletions, in the background.
+    pub(super) fn follow_disk(&mut self, view: &View) {
+        let directed = Arc::clone(&self.directed);
+        // A view that has this incarnation has everything that was committed before it started.
+        let me = view.members().get(directed.me);
+        let is_current = me.is_some_and(|me| me.boot == directed.boot)
+            && directed
+                .services
+                .keys()
+                .all(|name| view.services().find(name).is_some());
+        let missed = view.missed_deletions(directed.me);
+        let is_due =
+            missed.is_some() || directed.cache.disk().is_some_and(|disk| !disk.is_loaded());
+        if is_current
+            && is_due
+            && self
+                .disk_task
+                .as_ref()
+                .is_none_or(|task| task.is_finished())
+        {
+            let missed = missed.cloned();
+            self.disk_task = Some(tokio::spawn(async move { directed.catch_up(missed).await }));
+        }
+    }
+}
+
+impl ReconcilerShared {
+    /// The secret and generation that a domain had in the last run of a node without a cluster.
+    pub(super) fn saved_domain(&self, sharing: &Sharing) -> Option<(Secret, u64)> {
+        let mut domains = self
+            .disk
+            .saved
+            .domains
+            .iter()
+            .filter(|_| self.lanes.is_none());
+        let (_, secret, generation) = domains.find(|(saved, ..)| saved == sharing)?;
+        Some((*secret, *generation))
+    }
+
+    /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
+    pub(super) async fn save_disk_state(&self, deadline: Deadline) -> bool {
+        let Some(disk) = self.cache.disk() else {
+            return true;
+        };
+        let _in_order = self.saving.lock().await;
+        let (view, token) = (self.consensus.view(), self.disk.token.clone());
+        let services = view.services().iter().filter(|_| self.lanes.is_none());
+        let domains = services
+            .map(|(_, sharing, keyring)| (sharing.clone(), keyring.secret(), keyring.generation));
+        let state = rmp_serde::to_vec(&DiskState {
+            token,
+            domains: domains.collect(),
+        });
+        disk.save_state(state.unwrap_or_default(), deadline).await
+    }
+
+    async fn catch_up(&self, missed: Option<MissedDeletions>) {
+        let blocks = missed
+            .as_ref()
+            .map_or(Some(Vec::new()), MissedDeletions::blocks);
+        let is_done = self.update_disk(blocks.as_deref()).await
+            && self.remove(&blocks.unwrap_or_default()).await;
+        if let Some(MissedDeletions { index, .. }) = missed.filter(|_| is_done) {
+            let node = self.me;
+            self.propose(vec![Command::DeletionsApplied { node, index }])
+                .await;
+        }
+    }
+
+    /// Loads the disk without the deleted blocks; `None` stands for all.
+    async fn update_disk(&self, deleted: Option<&[BlockAddress]>) -> bool {
+        let Some(disk) = self.cache.disk() else {
+            return true;
+        };
+        if deleted.is_none() {
+            tracing::warn!(
+                "this node missed more deletions than the cluster lists; emptying its disk tier"
+            );
+        }
+        if disk.is_loaded() {
+            return deleted.is_some() || disk.clear(self.clock.deadline(STEP)).await;
+        }
+        let deleted = deleted.filter(|_| self.disk.saved.token == self.disk.token);
+        let keys = deleted.map(|blocks| blocks.iter().map(|block| block.key).collect());
+        disk.load(keys).await && self.save_disk_state(Deadline::NEVER).await
+    }
+
+    async fn remove(&self, blocks: &[BlockAddress]) -> bool {
+        for blocks in blocks.chunks(REMOVE_BLOCKS_MAX) {
+            let removed = self
+                .cache
+                .remove_anywhere(blocks, self.clock.deadline(STEP));
+            if removed.await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Users' state files hold such bytes, so they must always be read like this.
+    #[test]
+    fn the_state_of_version_1_is_read() {
+        let golden = [
+            &b"\x92\xc0\x91\x93\x81\xa5Alone\xa4chat\xdc\x00\x20"[..],
+            &[5; 32],
+            b"\x03",
+        ]
+        .concat();
+        let domains = vec![(
+            Sharing::Alone("chat".to_owned()),
+            Secret::from_bytes([5; 32]),
+            3,
+        )];
+        let state = DiskState {
+            token: None,
+            domains,
+        };
+        assert_eq!(rmp_serde::to_vec(&state).unwrap(), golden);
+        assert_eq!(rmp_serde::from_slice::<DiskState>(&golden).unwrap(), state);
+    }
+}

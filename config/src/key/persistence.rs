@@ -1,0 +1,43 @@
+//! The keys of the `persistence` section.
+
+use super::ours::{BYTES_MAX, setting};
+use super::{Key, Meaning};
+use crate::plain::{ByteCount, Plain};
+use crate::value::{Kind, Value};
+
+pub(super) const KEYS: &[Key] = &[
+    setting!(
+        "persistence.enabled",
+        Kind::Flag,
+        persistence.enabled,
+        "Write evicted blocks to disk, and keep blocks across restarts."
+    ),
+    setting!(
+        "persistence.path",
+        Kind::Path,
+        persistence.path,
+        "Folder of the disk tier, one for each node. Default: cache in node.data, or else cache_data in the working directory."
+    ),
+    Key {
+        path: "persistence.bytes_max",
+        kind: Kind::Bytes {
+            min: 1 << 20,
+            max: BYTES_MAX,
+        },
+        doc: "Budget on disk. Default: ten times cache.bytes_max, and at most 80 % of the available space.",
+        meaning: Meaning::Setting {
+            get: |settings| {
+                settings
+                    .persistence
+                    .bytes_max
+                    .map_or(Value::Absent, Value::Bytes)
+            },
+            set: |settings, value| {
+                settings.persistence.bytes_max =
+                    Option::<ByteCount>::from_value(value)?.map(|bytes| bytes.0);
+                Some(())
+            },
+        },
+        secret: false,
+    },
+];

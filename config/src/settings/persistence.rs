@@ -1,0 +1,29 @@
+//! The settings of the disk tier.
+
+use std::path::PathBuf;
+
+use super::Settings;
+
+/// The disk tier.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PersistenceSettings {
+    /// Whether there is one.
+    pub enabled: bool,
+    /// Its folder, if one was named; see [`Settings::persistence_path`].
+    pub path: Option<PathBuf>,
+    /// Its budget, if one was named.
+    pub bytes_max: Option<u64>,
+}
+
+impl Settings {
+    /// The folder of the disk tier, if that is enabled.
+    #[must_use]
+    pub fn persistence_path(&self) -> Option<PathBuf> {
+        let in_data = self.node.data.as_ref().map(|data| data.join("cache"));
+        let path = self.persistence.path.clone().or(in_data);
+        self.persistence
+            .enabled
+            .then(|| path.unwrap_or_else(|| "cache_data".into()))
+    }
+}

@@ -1,0 +1,189 @@
+//! The names and binary layouts of the files. All numbers are little-endian.
+//!
+//! A segment is two files: its payloads back to back, and an index of fixed-size rows. Each row has its own checksum, so a damaged
+//! row costs one block, and a row is erased by overwriting it with zeros. A payload is covered by the checksum in its block header.
+
+use bytes::{Buf as _, BufMut as _};
+use ultrakv_cache::{BlockHeader, BlockKey, SLOT_COUNT};
+use ultrakv_wire::DomainTag;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// The version of the files that this build writes, and the newest that it reads.
+pub const VERSION: u32 = 1;
+
+pub(crate) const HEADER_BYTES: usize = 24;
+pub(crate) const ROW_BYTES: usize = 176;
+/// The largest payload. Rows that claim more are damaged, so reading never allocates more.
+pub(crate) const PAYLOAD_BYTES_MAX: u64 = 1 << 30;
+
+const CHECKSUM_BYTES: usize = 8;
+const NO_KEY: BlockKey = BlockKey::from_bytes([0; 32]);
+
+/// The kinds of file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum File {
+    Blocks(u32),
+    Index(u32),
+    /// What the node must remember beside its blocks.
+    State,
+}
+
+/// The result of checking a file's header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Header {
+    Valid,
+    Newer(u32),
+    Damaged,
+}
+
+impl File {
+    pub(crate) fn name(self) -> String {
+        match self {
+            Self::Blocks(number) => format!("{number:010}.blocks"),
+            Self::Index(number) => format!("{number:010}.index"),
+            Self::State => "state".to_owned(),
+        }
+    }
+
+    /// `None` for files that are not ours.
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let number = name.split('.').next()?.parse().unwrap_or(0);
+        let candidates = [Self::Blocks(number), Self::Index(number), Self::State];
+        candidates.into_iter().find(|file| file.name() == name)
+    }
+
+    /// `magic 8 · version u32 · segment number u32 · checksum u64`. Every later version keeps this layout.
+    pub(crate) fn header(self, version: u32) -> Vec<u8> {
+        let (magic, number) = match self {
+            Self::Blocks(number) => (b"UKVBLOCK", number),
+            Self::Index(number) => (b"UKVINDEX", number),
+            Self::State => (b"UKVSTATE", 0),
+        };
+        let mut bytes = magic.to_vec();
+        bytes.put_u32_le(version);
+        bytes.put_u32_le(number);
+        seal(bytes, 0)
+    }
+
+    pub(crate) fn check(self, header: &[u8; HEADER_BYTES]) -> Header {
+        match header.split_at(8).1.get_u32_le() {
+            version if *header != *self.header(version) => Header::Damaged,
+            version if version > VERSION => Header::Newer(version),
+            _ => Header::Valid,
+        }
+    }
+}
+
+/// Appends the XXH3-64 of the bytes.
+pub(crate) fn seal(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
+    bytes.put_u64_le(xxh3_64_with_seed(&bytes, seed));
+    bytes
+}
+
+/// The bytes before a matching checksum.
+pub(crate) fn unseal(bytes: &[u8], seed: u64) -> Option<&[u8]> {
+    let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+    (xxh3_64_with_seed(body, seed) == u64::from_le_bytes(*checksum)).then_some(body)
+}
+
+/// A length in memory as a length in a file.
+pub(crate) fn wide(length: usize) -> u64 {
+    u64::try_from(length).unwrap_or(u64::MAX)
+}
+
+/// A number from a file as an index or a length in memory.
+pub(crate) fn index(number: u32) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}
+
+/// Where a row is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Position {
+    pub(crate) segment: u32,
+    pub(crate) row: u32,
+}
+
+impl Position {
+    /// The row's offset in its index file.
+    pub(crate) fn offset(self) -> u64 {
+        wide(HEADER_BYTES) + u64::from(self.row) * wide(ROW_BYTES)
+    }
+
+    /// Seeds the row's checksum, so that a stale or misplaced row is invalid.
+    fn seed(self) -> u64 {
+        u64::from(self.segment) << 32 | u64::from(self.row)
+    }
+}
+
+/// Everything about a block except its payload.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Record {
+    /// The block's key.
+    pub key: BlockKey,
+    /// The first block of its run, if known.
+    pub run: Option<BlockKey>,
+    /// The block before it in its chain, if known.
+    pub parent: Option<BlockKey>,
+    /// The slot of its run.
+    pub slot: u16,
+    /// The number of blocks before it in its chain.
+    pub depth: u16,
+    /// The domain and purge generation that it belongs to.
+    pub domain: DomainTag,
+    /// When it expires; `u64::MAX` for never.
+    pub expires_unix_ms: u64,
+    /// Its codec, length and checksum.
+    pub header: BlockHeader,
+}
+
+impl Record {
+    /// The row of this block, whose payload is at `offset` of the blocks file.
+    pub(crate) fn encode(&self, position: Position, offset: u32) -> Vec<u8> {
+        let mut row = Vec::with_capacity(ROW_BYTES);
+        for key in [Some(self.key), self.run, self.parent] {
+            row.put_slice(key.unwrap_or(NO_KEY).as_bytes());
+        }
+        row.put_slice(&self.domain.0);
+        row.put_slice(&self.header.encode());
+        row.put_u64_le(self.expires_unix_ms);
+        row.put_u32_le(offset);
+        row.put_u16_le(self.slot);
+        row.put_u16_le(self.depth);
+        seal(row, position.seed())
+    }
+
+    /// The record and the offset of its payload; `None` if the row is erased or damaged.
+    pub(crate) fn decode(row: &[u8; ROW_BYTES], position: Position) -> Option<(Self, u32)> {
+        let mut rest = unseal(row, position.seed())?;
+        let [key, run, parent] = [(); 3].map(|()| BlockKey::from_bytes(take(&mut rest)));
+        let domain = DomainTag(take(&mut rest));
+        let header: [u8; ultrakv_cache::HEADER_BYTES] = take(&mut rest);
+        let header = BlockHeader::decode(&header).ok()?;
+        let (expires_unix_ms, offset) = (rest.get_u64_le(), rest.get_u32_le());
+        let record = Self {
+            key,
+            run: Some(run).filter(|key| *key != NO_KEY),
+            parent: Some(parent).filter(|key| *key != NO_KEY),
+            slot: rest.get_u16_le(),
+            depth: rest.get_u16_le(),
+            domain,
+            expires_unix_ms,
+            header,
+        };
+        let is_valid = record.slot < SLOT_COUNT
+            && header.is_consistent()
+            && header.payload_bytes <= PAYLOAD_BYTES_MAX;
+        is_valid.then_some((record, offset))
+    }
+
+    /// The bytes that it takes on disk.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.header.payload_bytes + wide(ROW_BYTES)
+    }
+}
+
+fn take<const N: usize>(bytes: &mut &[u8]) -> [u8; N] {
+    let mut field = [0; N];
+    bytes.copy_to_slice(&mut field);
+    field
+}

@@ -1,0 +1,221 @@
+//! The in-memory index: a 64-byte entry for each row on disk, and hash tables from keys to positions.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use hashbrown::HashTable;
+use ultrakv_cache::{BlockKey, Codec};
+use ultrakv_wire::DomainTag;
+
+use crate::format::{Position, Record, index, wide};
+
+/// What is known of a block without reading the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Summary {
+    pub(crate) key: BlockKey,
+    /// When it expires; `u64::MAX` for never.
+    pub expires_unix_ms: u64,
+    domain: [u8; 8],
+    checksum: [u8; 4],
+    /// Of the payload in the blocks file.
+    pub(crate) offset: u32,
+    /// The length of the payload.
+    pub length: u32,
+    pub(crate) slot: u16,
+    pub(crate) codec: Codec,
+    /// How many more times it is kept when its segment is reclaimed.
+    pub(crate) lives: u8,
+}
+
+const _: () = assert!(size_of::<Option<Summary>>() == 64);
+
+impl Summary {
+    pub(crate) fn new(record: &Record, offset: u32, lives: u8) -> Self {
+        Self {
+            key: record.key,
+            expires_unix_ms: record.expires_unix_ms,
+            domain: prefix(&record.domain.0),
+            checksum: prefix(&record.header.checksum.to_le_bytes()),
+            offset,
+            length: u32::try_from(record.header.payload_bytes).unwrap_or(u32::MAX),
+            slot: record.slot,
+            codec: record.header.codec,
+            lives,
+        }
+    }
+
+    /// Whether it belongs to this domain.
+    pub fn is_in(&self, domain: &DomainTag) -> bool {
+        domain.0.starts_with(&self.domain)
+    }
+
+    /// Whether its header has this checksum.
+    pub fn has_checksum(&self, checksum: u64) -> bool {
+        checksum.to_le_bytes().starts_with(&self.checksum)
+    }
+}
+
+fn prefix<const N: usize>(bytes: &[u8]) -> [u8; N] {
+    bytes.first_chunk().copied().unwrap_or([0; N])
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Segment {
+    /// The length of both files.
+    pub(crate) bytes: u64,
+    /// `None` for rows that are erased, damaged, expired or replaced.
+    pub(crate) rows: Vec<Option<Summary>>,
+    pub(crate) live_rows: u32,
+    /// No row expires earlier.
+    pub(crate) expires_unix_ms: u64,
+    /// Rows are numbered across segments for paging; this is the number of the first.
+    first_ordinal: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Index {
+    pub(crate) segments: BTreeMap<u32, Segment>,
+    /// One table for each value of a key byte, so that growing a table never holds the lock for long.
+    tables: Vec<HashTable<Position>>,
+    next_ordinal: u64,
+    pub(crate) blocks: u64,
+    /// The length of all segments.
+    pub(crate) bytes: u64,
+}
+
+impl Default for Index {
+    fn default() -> Self {
+        Self {
+            segments: BTreeMap::new(),
+            tables: vec![HashTable::new(); 256],
+            next_ordinal: 1,
+            blocks: 0,
+            bytes: 0,
+        }
+    }
+}
+
+/// A key's table and hash. Keys are keyed digests, so their bytes are uniform and clients cannot choose them.
+fn locate(key: &BlockKey) -> (usize, u64) {
+    let [.., table] = *key.as_bytes();
+    let hash = u64::from_le_bytes(prefix(key.as_bytes().split_at(8).1));
+    (usize::from(table), hash)
+}
+
+fn row(segments: &BTreeMap<u32, Segment>, position: Position) -> Option<&Summary> {
+    let rows = &segments.get(&position.segment)?.rows;
+    rows.get(index(position.row))?.as_ref()
+}
+
+impl Index {
+    pub(crate) fn find(&self, key: &BlockKey) -> Option<(Position, Summary)> {
+        let (table, hash) = locate(key);
+        let is_match = |at: &Position| row(&self.segments, *at).is_some_and(|row| row.key == *key);
+        let position = *self.tables.get(table)?.find(hash, is_match)?;
+        Some((position, *self.get(position)?))
+    }
+
+    pub(crate) fn get(&self, position: Position) -> Option<&Summary> {
+        row(&self.segments, position)
+    }
+
+    pub(crate) fn get_mut(&mut self, position: Position) -> Option<&mut Summary> {
+        let rows = &mut self.segments.get_mut(&position.segment)?.rows;
+        rows.get_mut(index(position.row))?.as_mut()
+    }
+
+    /// Adds a segment after all others.
+    pub(crate) fn add_segment(&mut self, number: u32, rows: usize) {
+        if let Some(mut newest) = self.segments.last_entry() {
+            newest.get_mut().rows.shrink_to_fit();
+        }
+        let segment = Segment {
+            rows: Vec::with_capacity(rows),
+            expires_unix_ms: u64::MAX,
+            first_ordinal: self.next_ordinal,
+            ..Segment::default()
+        };
+        self.segments.insert(number, segment);
+    }
+
+    /// Counts bytes that were written to a segment.
+    pub(crate) fn grow(&mut self, number: u32, bytes: u64) {
+        if let Some(segment) = self.segments.get_mut(&number) {
+            segment.bytes += bytes;
+            self.bytes += bytes;
+        }
+    }
+
+    /// Appends a row to the newest segment. Its key must not be in the index.
+    pub(crate) fn push(&mut self, position: Position, summary: Option<Summary>) {
+        let Some(segment) = self.segments.get_mut(&position.segment) else {
+            return;
+        };
+        segment.rows.push(summary);
+        self.next_ordinal += 1;
+        let Some(summary) = summary else {
+            return;
+        };
+        segment.live_rows += 1;
+        segment.expires_unix_ms = segment.expires_unix_ms.min(summary.expires_unix_ms);
+        self.blocks += 1;
+        let (table, hash) = locate(&summary.key);
+        let rehash = |at: &Position| row(&self.segments, *at).map_or(0, |row| locate(&row.key).1);
+        if let Some(table) = self.tables.get_mut(table) {
+            table.insert_unique(hash, position, rehash);
+        }
+    }
+
+    pub(crate) fn take(&mut self, position: Position) -> Option<Summary> {
+        let segment = self.segments.get_mut(&position.segment)?;
+        let summary = segment.rows.get_mut(index(position.row))?.take()?;
+        segment.live_rows -= 1;
+        self.blocks -= 1;
+        let (table, hash) = locate(&summary.key);
+        let found = self.tables.get_mut(table)?;
+        found.find_entry(hash, |at| *at == position).ok()?.remove();
+        Some(summary)
+    }
+
+    /// Removes a segment whose rows were all taken.
+    pub(crate) fn remove_segment(&mut self, number: u32) {
+        self.bytes -= self.segments.remove(&number).map_or(0, |gone| gone.bytes);
+    }
+
+    /// The blocks of a segment.
+    pub(crate) fn blocks_of(&self, segment: u32) -> Vec<(Position, Summary)> {
+        self.blocks_in(segment, 0..u32::MAX)
+    }
+
+    fn blocks_in(&self, segment: u32, range: Range<u32>) -> Vec<(Position, Summary)> {
+        let rows = self.segments.get(&segment).map(|segment| &segment.rows);
+        let rows = rows.and_then(|rows| rows.get(index(range.start)..));
+        let rows = range.zip(rows.unwrap_or_default());
+        rows.filter_map(|(row, summary)| Some((Position { segment, row }, (*summary)?)))
+            .collect()
+    }
+
+    /// The blocks of at most `rows_max` rows from a cursor on, and the next cursor. The first cursor is 0. A cursor is the low half
+    /// of a row's ordinal, which is unambiguous because there are fewer than 2³² rows at a time.
+    pub(crate) fn page(
+        &self,
+        cursor: u32,
+        rows_max: u32,
+    ) -> (Vec<(Position, Summary)>, Option<u32>) {
+        let low = |ordinal: u64| u32::try_from(ordinal & u64::from(u32::MAX)).unwrap_or(0);
+        let behind = low(self.next_ordinal).wrapping_sub(cursor);
+        let ordinal = match cursor {
+            0 => 0,
+            _ => self.next_ordinal.saturating_sub(behind.into()),
+        };
+        let end = |segment: &Segment| segment.first_ordinal + wide(segment.rows.len());
+        let mut segments = self.segments.iter();
+        let Some((number, segment)) = segments.find(|(_, segment)| end(segment) > ordinal) else {
+            return (Vec::new(), None);
+        };
+        let start = low(ordinal.saturating_sub(segment.first_ordinal));
+        let rows = start..start.saturating_add(rows_max.max(1));
+        let next = end(segment).min(segment.first_ordinal + u64::from(rows.end));
+        (self.blocks_in(*number, rows), Some(low(next)))
+    }
+}

@@ -1,0 +1,25 @@
+//! The disk tier: blocks that memory evicted, in a log of segments with a byte budget.
+//!
+//! ```text
+//!   offer ──► queue ──write──► newest segment … oldest segment ──reclaim──► deleted
+//!                                    ▲                │
+//!                                    └── blocks that were read
+//! ```
+//!
+//! This crate has no threads and reads no clock. Methods of [`Store`] that do I/O say that they block; the others only take a
+//! short lock. A block that cannot be read back intact is a miss. `docs/persistence.md` specifies the files.
+
+mod format;
+mod index;
+#[cfg(any(test, feature = "simulation"))]
+pub mod simulation;
+mod storage;
+mod store;
+
+#[cfg(test)]
+mod tests;
+
+pub use format::{Record, VERSION};
+pub use index::Summary;
+pub use storage::{Folder, Storage};
+pub use store::{Observer, OpenError, Report, Status, Store};

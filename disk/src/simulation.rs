@@ -1,0 +1,179 @@
+//! Storage in memory that can lose power, fill up, fail and flip bits.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::mpsc;
+
+use parking_lot::Mutex;
+
+use crate::format::wide;
+use crate::storage::Storage;
+
+/// A simulated folder.
+#[derive(Debug, Default)]
+pub struct Simulated {
+    disk: Mutex<Disk>,
+    pause: Mutex<Option<mpsc::Receiver<()>>>,
+}
+
+#[derive(Debug, Default)]
+struct Disk {
+    files: BTreeMap<String, Contents>,
+    capacity_bytes: Option<u64>,
+    /// So many more calls succeed, and then so many fail.
+    faults: (u32, u32),
+}
+
+#[derive(Debug, Default)]
+struct Contents {
+    current: Vec<u8>,
+    synced: Vec<u8>,
+}
+
+impl Disk {
+    fn call(&mut self) -> io::Result<()> {
+        match &mut self.faults {
+            (_, 0) => return Ok(()),
+            (0, failing) => *failing -= 1,
+            (succeeding, _) => {
+                *succeeding -= 1;
+                return Ok(());
+            }
+        }
+        Err(rustix::io::Errno::IO.into())
+    }
+
+    fn file(&mut self, name: &str) -> io::Result<&mut Contents> {
+        self.call()?;
+        self.files
+            .get_mut(name)
+            .ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    fn free_bytes(&self) -> u64 {
+        let used = self.files.values().map(|file| wide(file.current.len()));
+        self.capacity_bytes
+            .unwrap_or(1 << 40)
+            .saturating_sub(used.sum())
+    }
+}
+
+impl Simulated {
+    /// Lets `after` calls succeed, and the next `count` fail. A failing write stores half of its bytes.
+    pub fn fail(&self, after: u32, count: u32) {
+        self.disk.lock().faults = (after, count);
+    }
+
+    /// Sets the size of the disk.
+    pub fn set_capacity(&self, bytes: Option<u64>) {
+        self.disk.lock().capacity_bytes = bytes;
+    }
+
+    /// Blocks all reads and writes until the result is dropped.
+    pub fn pause(&self) -> mpsc::Sender<()> {
+        let (guard, resumed) = mpsc::channel();
+        *self.pause.lock() = Some(resumed);
+        guard
+    }
+
+    fn wait_until_resumed(&self) {
+        let mut pause = self.pause.lock();
+        if let Some(resumed) = pause.take() {
+            let _dropped = resumed.recv();
+        }
+    }
+
+    /// Cuts the power: each 512-byte sector that was not synced survives only if `survives` says so.
+    pub fn cut_power(&self, mut survives: impl FnMut() -> bool) {
+        let mut disk = self.disk.lock();
+        for file in disk.files.values_mut() {
+            let length = if survives() {
+                file.current.len()
+            } else {
+                file.synced.len()
+            };
+            file.synced.resize(length, 0);
+            for (old, new) in file.synced.chunks_mut(512).zip(file.current.chunks(512)) {
+                if survives() {
+                    old.iter_mut().zip(new).for_each(|(old, new)| *old = *new);
+                }
+            }
+            file.current.clone_from(&file.synced);
+        }
+    }
+
+    /// Changes a file's bytes directly.
+    pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+        if let Some(file) = self.disk.lock().files.get_mut(name) {
+            change(&mut file.current);
+            file.synced.clone_from(&file.current);
+        }
+    }
+}
+
+impl Storage for Simulated {
+    fn list(&self) -> io::Result<Vec<(String, u64)>> {
+        let disk = self.disk.lock();
+        let files = disk.files.iter();
+        Ok(files
+            .map(|(name, file)| (name.clone(), wide(file.current.len())))
+            .collect())
+    }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        Ok(self.disk.lock().free_bytes())
+    }
+
+    fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.wait_until_resumed();
+        let (mut disk, start) = (
+            self.disk.lock(),
+            usize::try_from(offset).unwrap_or(usize::MAX),
+        );
+        let rest = disk.file(name)?.current.get(start..);
+        io::Read::read_exact(&mut rest.unwrap_or_default(), buffer)
+    }
+
+    fn read_ahead(&self, _: &str, _: u64, _: u32) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()> {
+        self.wait_until_resumed();
+        let (mut disk, mut bytes) = (self.disk.lock(), pieces.concat());
+        let length = disk
+            .files
+            .get(name)
+            .map_or(0, |file| wide(file.current.len()));
+        if (offset + wide(bytes.len())).saturating_sub(length) > disk.free_bytes() {
+            return Err(rustix::io::Errno::NOSPC.into());
+        }
+        let outcome = disk.call().inspect_err(|_| bytes.truncate(bytes.len() / 2));
+        let file = disk.files.entry(name.to_owned()).or_default();
+        let mut cursor = io::Cursor::new(&mut file.current);
+        cursor.set_position(offset);
+        io::Write::write_all(&mut cursor, &bytes).and(outcome)
+    }
+
+    fn sync(&self, name: &str) -> io::Result<()> {
+        let mut disk = self.disk.lock();
+        let file = disk.file(name)?;
+        file.synced.clone_from(&file.current);
+        Ok(())
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let mut disk = self.disk.lock();
+        disk.call()?;
+        disk.files.remove(name);
+        Ok(())
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let mut disk = self.disk.lock();
+        let file = std::mem::take(disk.file(from)?);
+        disk.files.remove(from);
+        disk.files.insert(to.to_owned(), file);
+        Ok(())
+    }
+}

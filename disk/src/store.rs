@@ -1,0 +1,257 @@
+//! The store: its shared state, and the operations that do no I/O.
+//!
+//! A block is *queued* from [`Store::offer`] until it is written, and can be found and read all that time. One lock covers the
+//! queue and the index, and the observer is called under it, so the observer sees changes in their true order.
+
+mod open;
+mod read;
+mod write;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::Serialize;
+use ultrakv_cache::{BlockKey, Codec};
+
+pub use open::OpenError;
+use write::Writer;
+
+use crate::format::{PAYLOAD_BYTES_MAX, Position, Record, wide};
+use crate::index::{Index, Summary};
+use crate::storage::Storage;
+
+/// A block that was read this often survives as many reclamations. On the conversation trace, 0, 1 and 2 hit .258, .285 and .290.
+const LIVES_MAX: u8 = 2;
+
+/// Hears which blocks can be read. It is called under the store's lock, so it must return at once and not call the store.
+pub trait Observer: Debug + Send + Sync {
+    /// A block can be read.
+    fn added(&self, key: &BlockKey, slot: u16, codec: Codec);
+
+    /// A block is gone.
+    fn removed(&self, key: &BlockKey, slot: u16);
+}
+
+/// What the store is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Status {
+    /// The index is being read; no block is visible yet.
+    #[default]
+    Loading,
+    /// Blocks are read and written.
+    Ready,
+    /// Writes failed repeatedly. No block is accepted until [`Store::maintain`] finds that the disk works again.
+    Failed,
+}
+
+/// The store's figures. Counters start at zero with the process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Report {
+    /// What the store is doing.
+    pub status: Status,
+    /// The last I/O error of a write.
+    pub last_error: Option<String>,
+    /// Segments that were found at the start.
+    pub segments_found: u64,
+    /// How many of those have been loaded.
+    pub segments_loaded: u64,
+    /// Blocks on disk.
+    pub blocks: u64,
+    /// The length of all segments.
+    pub used_bytes: u64,
+    /// The budget.
+    pub limit_bytes: u64,
+    /// Blocks that wait to be written.
+    pub queued_blocks: u64,
+    /// Blocks read.
+    pub hits: u64,
+    /// Their payload bytes.
+    pub read_bytes: u64,
+    /// Bytes written, including blocks kept from reclaimed segments.
+    pub written_bytes: u64,
+    /// Blocks that left memory without being written.
+    pub dropped: u64,
+    /// Blocks that were given up to stay within the budget.
+    pub evicted: u64,
+    /// Blocks that could not be read back intact.
+    pub damaged: u64,
+    /// Failed writes, syncs and removals.
+    pub write_errors: u64,
+}
+
+/// The blocks on one node's disk.
+#[derive(Debug)]
+pub struct Store {
+    storage: Arc<dyn Storage>,
+    /// The configured budget. The one in force is lower after the disk was full.
+    bytes_max: u64,
+    /// Lets lookups return without the lock, which loading holds for long.
+    is_active: AtomicBool,
+    state: Mutex<State>,
+    /// Held for all writing, and taken before `state`.
+    writer: Mutex<Writer>,
+}
+
+/// A block on its way to the disk.
+#[derive(Debug)]
+struct Block {
+    record: Record,
+    payload: Vec<Bytes>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    index: Index,
+    queued: BTreeMap<BlockKey, Arc<Block>>,
+    /// The keys of `queued`, oldest first. Keys that were forgotten meanwhile are skipped.
+    order: VecDeque<BlockKey>,
+    /// Rows that are out of the index but still valid on disk, where a restart would find them.
+    erasures: BTreeMap<Position, BlockKey>,
+    observer: Option<Arc<dyn Observer>>,
+    report: Report,
+}
+
+impl State {
+    fn find(&self, key: &BlockKey, now_unix_ms: u64) -> Option<Summary> {
+        let queued = self.queued.get(key);
+        let queued = queued.map(|block| Summary::new(&block.record, 0, 0));
+        let summary = queued.or_else(|| Some(self.index.find(key)?.1))?;
+        (now_unix_ms < summary.expires_unix_ms).then_some(summary)
+    }
+
+    /// Takes a row out of the index.
+    fn remove(&mut self, position: Position) -> Option<Summary> {
+        let summary = self.index.take(position)?;
+        if let Some(observer) = &self.observer {
+            observer.removed(&summary.key, summary.slot);
+        }
+        Some(summary)
+    }
+
+    /// Takes a row out of the index, and has it erased on disk.
+    fn discard(&mut self, position: Position) {
+        if let Some(summary) = self.remove(position) {
+            self.erasures.insert(position, summary.key);
+        }
+    }
+
+    fn dequeue(&mut self, key: &BlockKey) {
+        if let (Some(block), Some(observer)) = (self.queued.remove(key), &self.observer) {
+            observer.removed(key, block.record.slot);
+        }
+    }
+
+    fn forget(&mut self, key: &BlockKey, now_unix_ms: u64) {
+        self.dequeue(key);
+        match self.index.find(key) {
+            Some((position, row)) if now_unix_ms < row.expires_unix_ms => self.discard(position),
+            // An expired row is skipped by a restart too.
+            Some((position, _)) => _ = self.remove(position),
+            None => {}
+        }
+    }
+}
+
+impl Store {
+    /// Makes the loaded blocks visible, and starts to accept new ones. The observer hears of later changes only; see
+    /// [`Store::announce`].
+    pub fn activate(&self, observer: Option<Arc<dyn Observer>>) {
+        let mut state = self.state.lock();
+        state.observer = observer;
+        state.report.status = Status::Ready;
+        self.is_active.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether [`Store::activate`] was called.
+    pub fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::SeqCst)
+    }
+
+    /// Whether offered blocks are accepted.
+    pub fn is_writable(&self) -> bool {
+        self.is_active() && self.state.lock().report.status == Status::Ready
+    }
+
+    /// The block with this key, unless it has expired.
+    pub fn find(&self, key: &BlockKey, now_unix_ms: u64) -> Option<Summary> {
+        let state = self.is_active().then(|| self.state.lock())?;
+        state.find(key, now_unix_ms)
+    }
+
+    /// Counts a use of a block, which lets it survive one more reclamation.
+    pub fn touch(&self, key: &BlockKey) {
+        let index = &mut self.state.lock().index;
+        let position = index.find(key).map(|(position, _)| position);
+        if let Some(summary) = position.and_then(|position| index.get_mut(position)) {
+            summary.lives = LIVES_MAX.min(summary.lives + 1);
+        }
+    }
+
+    /// Queues a block, unless it is here already or cannot be stored. The payload is dropped when it has been written, so the
+    /// caller bounds the queue by what it lends.
+    pub fn offer(&self, record: Record, payload: Vec<Bytes>, now_unix_ms: u64) {
+        let (key, mut state) = (record.key, self.state.lock());
+        let known = state.find(&key, now_unix_ms);
+        if known.is_some_and(|known| known.has_checksum(record.header.checksum)) {
+            return;
+        }
+        // It was encoded again, or stored again while the index was loading.
+        state.forget(&key, now_unix_ms);
+        let bytes_max = PAYLOAD_BYTES_MAX.min(state.report.limit_bytes / 2);
+        if state.report.status != Status::Ready || record.header.payload_bytes > bytes_max {
+            state.report.dropped += 1;
+            return;
+        }
+        if let Some(observer) = &state.observer {
+            observer.added(&key, record.slot, record.header.codec);
+        }
+        state
+            .queued
+            .insert(key, Arc::new(Block { record, payload }));
+        state.order.push_back(key);
+    }
+
+    /// Counts blocks that left memory without being offered.
+    pub fn count_dropped(&self, blocks: u64) {
+        self.state.lock().report.dropped += blocks;
+    }
+
+    /// Makes a block unreadable at once. It could return after a restart until [`Store::erase`] has succeeded.
+    pub fn forget(&self, key: &BlockKey, now_unix_ms: u64) {
+        self.state.lock().forget(key, now_unix_ms);
+    }
+
+    /// Tells the observer of the blocks in at most `rows_max` rows, and returns the next cursor. Paging from cursor 0 to the end
+    /// covers every block that was here all that time.
+    pub fn announce(&self, cursor: u32, rows_max: u32) -> Option<u32> {
+        let state = self.state.lock();
+        let observer = state.observer.as_ref()?;
+        let (rows, next) = state.index.page(cursor, rows_max);
+        for (_, row) in rows {
+            observer.added(&row.key, row.slot, row.codec);
+        }
+        for block in state.queued.values().filter(|_| next.is_none()) {
+            let record = &block.record;
+            observer.added(&record.key, record.slot, record.header.codec);
+        }
+        next
+    }
+
+    /// The current figures.
+    pub fn report(&self) -> Report {
+        let state = self.state.lock();
+        Report {
+            blocks: state.index.blocks,
+            used_bytes: state.index.bytes,
+            queued_blocks: wide(state.queued.len()),
+            ..state.report.clone()
+        }
+    }
+}

@@ -1,0 +1,435 @@
+//! Writes: appending queued blocks, reclaiming segments, erasing rows, and recovering from I/O errors.
+//!
+//! The invariant: a valid row on disk is in the index, waits in `erasures`, or can never be asked for again because it expired or
+//! its domain ended. A file whose write or sync failed has unknown contents, so its segment is *retired*: removed for good.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+use ultrakv_cache::BlockKey;
+use ultrakv_wire::DomainTag;
+
+use super::open::Found;
+use super::{Block, State, Status, Store};
+use crate::format::{File, HEADER_BYTES, Position, ROW_BYTES, VERSION, wide};
+use crate::index::Summary;
+
+/// A segment is this fraction of the budget, within the bounds. Reclaiming one holds up the queue, so they are small.
+const SEGMENTS: u64 = 64;
+const SEGMENT_BYTES_MIN: u64 = 16 << 10;
+const SEGMENT_BYTES_MAX: u64 = 64 << 20;
+/// One write takes queued blocks up to this or a quarter of a segment, and at least one.
+const BATCH_BYTES_MAX: u64 = 4 << 20;
+/// Each new byte allows one byte to be kept from a reclaimed segment. The allowance is saved up to this many segments.
+const ALLOWANCE_SEGMENTS_MAX: u64 = 4;
+/// The store fails after this many errors without a successful sync between them.
+const ERRORS_MAX: u32 = 3;
+const PROBE: &str = "probe";
+const PROBE_BYTES: usize = 1 << 20;
+const PROBE_EVERY_MS: u64 = 10_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Writer {
+    pub(super) unloaded: BTreeMap<u32, Found>,
+    segment_bytes: u64,
+    last_number: u32,
+    /// The next row of the open segment, and the length of its blocks file. A restart never appends to an old segment.
+    open: Option<(Position, u64)>,
+    unsynced: BTreeSet<u32>,
+    /// Segments that are out of use, but whose files could not be removed.
+    unremoved: BTreeSet<u32>,
+    allowance_bytes: u64,
+    errors: u32,
+    probe_at_unix_ms: u64,
+}
+
+impl Writer {
+    pub(super) fn new(unloaded: BTreeMap<u32, Found>, bytes_max: u64) -> Self {
+        Self {
+            last_number: unloaded.last_key_value().map_or(0, |(number, _)| *number),
+            unloaded,
+            segment_bytes: (bytes_max / SEGMENTS).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
+            ..Self::default()
+        }
+    }
+
+    fn is_open(&self, segment: u32) -> bool {
+        self.open.is_some_and(|(next, _)| next.segment == segment)
+    }
+}
+
+impl Store {
+    /// Writes one batch of queued blocks, and returns whether there was one. Blocks.
+    pub fn write_queued(&self, now_unix_ms: u64) -> bool {
+        let writer = &mut *self.writer.lock();
+        let (batch, bytes) = self
+            .state
+            .lock()
+            .next_batch(BATCH_BYTES_MAX.min(writer.segment_bytes / 4));
+        if batch.is_empty() {
+            return false;
+        }
+        let allowance_max = ALLOWANCE_SEGMENTS_MAX * writer.segment_bytes;
+        writer.allowance_bytes = allowance_max.min(writer.allowance_bytes + bytes);
+        // A replaced row goes first, or a restart could find it after its successor was reclaimed.
+        self.erase_rows(writer);
+        self.make_room(writer, bytes, now_unix_ms);
+        let is_written = self.append(writer, &batch, |state, block| {
+            let queued = state.queued.get(&block.record.key);
+            let is_current = queued.is_some_and(|queued| Arc::ptr_eq(queued, block));
+            is_current
+                .then(|| state.queued.remove(&block.record.key))
+                .map(|_| 0)
+        });
+        if !is_written {
+            let keys = batch.iter().map(|block| block.record.key);
+            self.state.lock().order.extend(keys);
+        }
+        // One full segment stays unsynced, so that the disk writes it while the next is filled.
+        while writer.unsynced.len() > 2 {
+            self.sync_oldest(writer);
+        }
+        true
+    }
+
+    /// Appends blocks to the open segment. `claim` then returns the lives of each, or `None` if it was forgotten meanwhile.
+    fn append(
+        &self,
+        writer: &mut Writer,
+        blocks: &[Arc<Block>],
+        claim: impl Fn(&mut State, &Arc<Block>) -> Option<u8>,
+    ) -> bool {
+        let (first, start) = writer.open.unwrap_or_else(|| {
+            writer.last_number = writer.last_number.wrapping_add(1);
+            self.state.lock().index.add_segment(writer.last_number, 0);
+            (
+                Position {
+                    segment: writer.last_number,
+                    row: 0,
+                },
+                0,
+            )
+        });
+        let (blocks_file, index_file) = (File::Blocks(first.segment), File::Index(first.segment));
+        let header = |file: File| {
+            Some(file.header(VERSION))
+                .filter(|_| start == 0)
+                .unwrap_or_default()
+        };
+        let (blocks_header, mut rows) = (header(blocks_file), header(index_file));
+        let rows_start = first.offset() - wide(rows.len());
+        let (mut next, mut end) = (first, start + wide(blocks_header.len()));
+        let (mut pieces, mut placed) = (vec![&*blocks_header], Vec::with_capacity(blocks.len()));
+        for block in blocks {
+            // A segment is closed long before its offsets overflow.
+            let offset = u32::try_from(end).unwrap_or(u32::MAX);
+            pieces.extend(block.payload.iter().map(|piece| &**piece));
+            rows.extend(block.record.encode(next, offset));
+            placed.push((block, next, offset));
+            end += block.record.header.payload_bytes;
+            next.row += 1;
+        }
+        let written = self.storage.write(&blocks_file.name(), start, &pieces);
+        let written =
+            written.and_then(|()| self.storage.write(&index_file.name(), rows_start, &[&rows]));
+        if let Err(error) = written {
+            // Some of the rows may be on disk, and the segment may be impossible to remove.
+            let rows = placed.iter().map(|(block, at, _)| (*at, block.record.key));
+            self.state.lock().erasures.extend(rows);
+            self.recover(writer, first.segment, &error);
+            return false;
+        }
+        writer.open = Some((next, end)).filter(|_| end + next.offset() < writer.segment_bytes);
+        writer.unsynced.insert(first.segment);
+        let (state, bytes) = (&mut *self.state.lock(), end - start + wide(rows.len()));
+        state.index.grow(first.segment, bytes);
+        state.report.written_bytes += bytes;
+        for (block, position, offset) in placed {
+            let summary =
+                claim(state, block).map(|lives| Summary::new(&block.record, offset, lives));
+            if summary.is_none() {
+                state.erasures.insert(position, block.record.key);
+            }
+            state.index.push(position, summary);
+        }
+        true
+    }
+
+    /// Reclaims the oldest segments until `bytes` fit, with a segment to spare for the blocks that the next reclamation keeps.
+    fn make_room(&self, writer: &mut Writer, bytes: u64, now_unix_ms: u64) {
+        loop {
+            let state = self.state.lock();
+            let spare = state.report.limit_bytes.saturating_sub(state.index.bytes);
+            let oldest = state.index.segments.keys().next().copied();
+            let Some(oldest) = oldest.filter(|_| spare < bytes + writer.segment_bytes) else {
+                return;
+            };
+            let mut used = state.index.blocks_of(oldest);
+            drop(state);
+            writer.open.take_if(|(next, _)| next.segment == oldest);
+            used.retain(|(_, row)| row.lives > 0 && now_unix_ms < row.expires_unix_ms);
+            self.keep(writer, &used, spare);
+            let evicted = self.retire(writer, oldest);
+            self.state.lock().report.evicted += evicted;
+        }
+    }
+
+    /// Copies blocks to the open segment, as far as the allowance and the spare bytes go.
+    fn keep(&self, writer: &mut Writer, blocks: &[(Position, Summary)], mut spare_bytes: u64) {
+        for (position, summary) in blocks {
+            let bytes = u64::from(summary.length) + wide(ROW_BYTES + 2 * HEADER_BYTES);
+            if bytes > writer.allowance_bytes.min(spare_bytes) {
+                return;
+            }
+            let Some((record, payload)) = self.read_at(*position, summary) else {
+                continue;
+            };
+            writer.allowance_bytes -= bytes;
+            spare_bytes -= bytes;
+            let payload = vec![payload.into()];
+            let is_written = self.append(
+                writer,
+                &[Arc::new(Block { record, payload })],
+                |state, _| {
+                    let moved = state.index.take(*position)?;
+                    state.erasures.insert(*position, moved.key);
+                    Some(moved.lives.saturating_sub(1))
+                },
+            );
+            if !is_written {
+                return;
+            }
+        }
+    }
+
+    /// Removes a segment for good, and returns how many blocks it had.
+    pub(super) fn retire(&self, writer: &mut Writer, segment: u32) -> u64 {
+        writer.open.take_if(|(next, _)| next.segment == segment);
+        writer.unsynced.remove(&segment);
+        let mut state = self.state.lock();
+        let blocks = state.index.blocks_of(segment);
+        blocks
+            .iter()
+            .for_each(|(position, _)| state.discard(*position));
+        state.index.remove_segment(segment);
+        drop(state);
+        let files = [File::Index(segment), File::Blocks(segment)];
+        match files
+            .iter()
+            .try_for_each(|file| self.storage.remove(&file.name()))
+        {
+            Ok(()) => {
+                writer.unremoved.remove(&segment);
+                self.state
+                    .lock()
+                    .erasures
+                    .retain(|at, _| at.segment != segment);
+            }
+            Err(error) if writer.unremoved.insert(segment) => {
+                self.note_error("failed to remove a segment", &error);
+            }
+            Err(_) => {}
+        }
+        wide(blocks.len())
+    }
+
+    fn sync_oldest(&self, writer: &mut Writer) {
+        let Some(segment) = writer.unsynced.pop_first() else {
+            return;
+        };
+        let files = [File::Blocks(segment), File::Index(segment)];
+        match files
+            .iter()
+            .try_for_each(|file| self.storage.sync(&file.name()))
+        {
+            Ok(()) => writer.errors = 0,
+            Err(error) => self.recover(writer, segment, &error),
+        }
+    }
+
+    /// Retires a segment after an I/O error. A full disk lowers the budget; repeated errors fail the store.
+    fn recover(&self, writer: &mut Writer, segment: u32, error: &io::Error) {
+        self.note_error("a write to disk failed; discarding its segment", error);
+        let lost = self.retire(writer, segment);
+        writer.errors += 1;
+        let state = &mut *self.state.lock();
+        state.report.dropped += lost;
+        if matches!(
+            error.kind(),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+        ) {
+            state.report.limit_bytes = state.report.limit_bytes.min(state.index.bytes);
+        }
+        let is_hopeless =
+            writer.errors >= ERRORS_MAX || state.report.limit_bytes < 4 * writer.segment_bytes;
+        if is_hopeless && state.report.status == Status::Ready {
+            tracing::error!(%error, "the disk cannot be written; new blocks are cached in memory only");
+            state.report.status = Status::Failed;
+            let keys: Vec<BlockKey> = state.queued.keys().copied().collect();
+            state.report.dropped += wide(keys.len());
+            keys.iter().for_each(|key| state.dequeue(key));
+        }
+    }
+
+    pub(super) fn note_error(&self, what: &str, error: &io::Error) {
+        tracing::warn!(%error, "{what}");
+        let report = &mut self.state.lock().report;
+        report.write_errors += 1;
+        report.last_error = Some(error.to_string());
+    }
+
+    /// Overwrites the rows in `erasures`, with one sync for each segment.
+    fn erase_rows(&self, writer: &mut Writer) {
+        let positions: Vec<Position> = self.state.lock().erasures.keys().copied().collect();
+        for rows in positions.chunk_by(|left, right| left.segment == right.segment) {
+            let Some(segment) = rows.first().map(|row| row.segment) else {
+                continue;
+            };
+            if writer.unremoved.contains(&segment) {
+                continue;
+            }
+            let name = File::Index(segment).name();
+            let erase =
+                |row: &Position| self.storage.write(&name, row.offset(), &[&[0; ROW_BYTES]]);
+            match rows
+                .iter()
+                .try_for_each(erase)
+                .and_then(|()| self.storage.sync(&name))
+            {
+                Ok(()) => {
+                    let erasures = &mut self.state.lock().erasures;
+                    rows.iter().for_each(|row| _ = erasures.remove(row));
+                }
+                Err(error) => self.recover(writer, segment, &error),
+            }
+        }
+    }
+
+    /// Erases forgotten blocks on disk, and returns whether none of these can return after a restart. Blocks.
+    pub fn erase(&self, keys: &[BlockKey]) -> bool {
+        self.erase_rows(&mut self.writer.lock());
+        let keys: BTreeSet<&BlockKey> = keys.iter().collect();
+        !self
+            .state
+            .lock()
+            .erasures
+            .values()
+            .any(|key| keys.contains(key))
+    }
+
+    /// Removes all blocks, and returns whether none can return after a restart. Blocks.
+    pub fn clear(&self) -> bool {
+        let writer = &mut *self.writer.lock();
+        let mut state = self.state.lock();
+        std::mem::take(&mut state.order)
+            .iter()
+            .for_each(|key| state.dequeue(key));
+        drop(state);
+        for segment in self.segments() {
+            self.retire(writer, segment);
+        }
+        writer.unremoved.is_empty()
+    }
+
+    /// Removes the blocks of all other domains, and returns how many there were. Their rows need no erasing, because a domain
+    /// that has ended never returns. Blocks.
+    pub fn retain_domains(&self, domains: &[DomainTag]) -> u64 {
+        let is_ended = |row: &Summary| !domains.iter().any(|domain| row.is_in(domain));
+        let segments = self.segments().into_iter();
+        segments
+            .map(|segment| self.state.lock().sweep(segment, is_ended))
+            .sum()
+    }
+
+    /// Removes expired blocks and empty segments, syncs what was written, and probes a failed disk. To be called about once a
+    /// second. Blocks.
+    pub fn maintain(&self, now_unix_ms: u64) {
+        let writer = &mut *self.writer.lock();
+        for number in self.segments().into_iter().chain(writer.unremoved.clone()) {
+            let mut state = self.state.lock();
+            let segment = state.index.segments.get(&number);
+            if segment.is_some_and(|segment| segment.expires_unix_ms <= now_unix_ms) {
+                state.sweep(number, |row| row.expires_unix_ms <= now_unix_ms);
+            }
+            let live_rows = state
+                .index
+                .segments
+                .get(&number)
+                .map_or(0, |segment| segment.live_rows);
+            drop(state);
+            if live_rows == 0 && !writer.is_open(number) {
+                self.retire(writer, number);
+            }
+        }
+        self.erase_rows(writer);
+        while !writer.unsynced.is_empty() {
+            self.sync_oldest(writer);
+        }
+        let status = self.state.lock().report.status;
+        match status {
+            // The budget can be lower than at the last start.
+            Status::Ready => self.make_room(writer, 0, now_unix_ms),
+            Status::Failed if writer.probe_at_unix_ms <= now_unix_ms => {
+                writer.probe_at_unix_ms = now_unix_ms + PROBE_EVERY_MS;
+                self.probe(writer);
+            }
+            Status::Failed | Status::Loading => {}
+        }
+    }
+
+    fn probe(&self, writer: &mut Writer) {
+        let written = self.storage.write(PROBE, 0, &[&vec![0; PROBE_BYTES]]);
+        let synced = written.and_then(|()| self.storage.sync(PROBE));
+        let has_space = self
+            .storage
+            .free_bytes()
+            .is_ok_and(|free| free >= 8 * writer.segment_bytes);
+        if self.storage.remove(PROBE).is_ok() && synced.is_ok() && has_space {
+            tracing::info!("the disk can be written again");
+            writer.errors = 0;
+            let report = &mut self.state.lock().report;
+            report.status = Status::Ready;
+            report.limit_bytes = self.bytes_max;
+        }
+    }
+
+    fn segments(&self) -> Vec<u32> {
+        self.state.lock().index.segments.keys().copied().collect()
+    }
+}
+
+impl State {
+    /// The oldest queued blocks, and the most bytes that they take on disk.
+    fn next_batch(&mut self, bytes_max: u64) -> (Vec<Arc<Block>>, u64) {
+        let (mut batch, mut keys, mut bytes) =
+            (Vec::new(), BTreeSet::new(), wide(2 * HEADER_BYTES));
+        while let Some(key) = self.order.pop_front() {
+            // A key that was forgotten and offered again is in `order` twice.
+            if let Some(block) = self.queued.get(&key).filter(|_| keys.insert(key)) {
+                batch.push(Arc::clone(block));
+                bytes += block.record.stored_bytes();
+            }
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        (batch, bytes)
+    }
+
+    /// Removes a segment's dead blocks from the index, and returns how many there were.
+    fn sweep(&mut self, number: u32, is_dead: impl Fn(&Summary) -> bool) -> u64 {
+        let (dead, live): (Vec<_>, Vec<_>) = self
+            .index
+            .blocks_of(number)
+            .into_iter()
+            .partition(|(_, row)| is_dead(row));
+        dead.iter()
+            .for_each(|(position, _)| _ = self.remove(*position));
+        if let Some(segment) = self.index.segments.get_mut(&number) {
+            let expiries = live.iter().map(|(_, row)| row.expires_unix_ms);
+            segment.expires_unix_ms = expiries.min().unwrap_or(u64::MAX);
+        }
+        wide(dead.len())
+    }
+}
