@@ -55,6 +55,26 @@ def split(memory, size):
     return [view[at : at + size] for at in range(0, len(view), size)]
 
 
+def trace_chains(trace):
+    """The keys of each request of a trace."""
+    requests = [json.loads(line).get("hash_ids") for line in trace.read_text().splitlines()]
+    return [[b"%d" % block for block in request] for request in requests if request]
+
+
+def replay(client, chains, block_tokens, block_bytes):
+    """Loads the cached prefix of each chain and stores the rest. Returns the number of blocks that were loaded."""
+    cache = client.namespace("replay", tokens=block_tokens)
+    block = client.buffer(block_bytes)
+    # Incompressible, so that no codec makes room.
+    block[:] = payload(b"block", block_bytes)
+    hits = 0
+    for keys in chains:
+        found = cache.load(keys, [block] * len(keys))
+        cache.store(keys, [block] * (len(keys) - found), start=found)
+        hits += found
+    return hits
+
+
 def wait_until(condition, what, seconds=60):
     """Polls for a state of another process, and returns the condition's value."""
     deadline = time.monotonic() + seconds

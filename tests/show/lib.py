@@ -62,13 +62,18 @@ class Node:
         self.folder = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         folder = pathlib.Path(self.folder.name)
         (folder / "node.yaml").write_text(config)
-        announce = folder / "announce.json"
+        self.announce = folder / "announce.json"
         self.log = folder / "node.log"
-        with self.log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [binary, "start", "--config", folder / "node.yaml", "--http", http,
-                 "--admin", "127.0.0.1:0", "--announce", announce, *arguments],
-                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log)
+        self.command = [binary, "start", "--config", folder / "node.yaml", "--http", http,
+                        "--admin", "127.0.0.1:0", "--announce", self.announce, *arguments]
+        self.start()
+
+    def start(self):
+        """Runs `command`, also after the process has ended. Listeners on port 0 get new ports."""
+        announce = self.announce
+        announce.unlink(missing_ok=True)
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log)
         began = time.monotonic()
         while not announce.exists():
             if self.process.poll() is not None or time.monotonic() - began > READY_SECONDS:

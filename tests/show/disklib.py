@@ -1,0 +1,106 @@
+"""What the tests and benchmarks of the disk tier share."""
+
+import concurrent.futures
+import http.client
+import json
+import os
+import struct
+
+import clientlib
+from clientlib import KIB, wait_until
+
+BLOCK_BYTES = 16 * KIB
+STOP_SECONDS = 300
+# A stop has time to write all memory. Members that stop together have no peer to hand their slots to.
+LIMITS = {"shutdown_timeout": "4m", "drain_timeout": "1s"}
+
+
+def settings(memory_bytes, disk_bytes, folder=None):
+    persistence = {"enabled": True, "bytes_max": disk_bytes} | ({"path": str(folder)} if folder else {})
+    return {"cache": {"bytes_max": memory_bytes}, "persistence": persistence, "limits": LIMITS}
+
+
+def status(node):
+    return json.loads(node.get("/status", "admin")[1])
+
+
+def report(node):
+    """The statistics of the node's disk tier."""
+    return status(node)["disk"]
+
+
+def loaded(node):
+    wait_until(lambda: report(node)["status"] == "ready", "the disk tier to load")
+    return node
+
+
+def stop(*members):
+    """Stops the nodes cleanly, all at once."""
+    for node in members:
+        node.process.terminate()
+    for node in members:
+        assert node.process.wait(STOP_SECONDS) == 0, node.log.read_text()
+
+
+def start(*members):
+    """Starts the nodes again, all at once because a member waits for a quorum."""
+    with concurrent.futures.ThreadPoolExecutor(len(members)) as pool:
+        list(pool.map(lambda node: node.start(), members))
+    for node in members:
+        loaded(node)
+
+
+def restart(*members):
+    stop(*members)
+    start(*members)
+
+
+def drop_page_cache(folder):
+    for path in folder.iterdir():
+        with path.open("rb") as file:
+            os.fdatasync(file)
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def content(name):
+    return clientlib.payload(name, BLOCK_BYTES)
+
+
+class Api(http.client.HTTPConnection):
+    """One connection to a node's main listener, for one service."""
+
+    def __init__(self, node, service="default"):
+        super().__init__(node.http, timeout=120)
+        self.service = service
+
+    def call(self, method, path, body=None, headers=None):
+        """Returns the status and the body."""
+        self.request(method, path, body, {"x-ultrakv-service": self.service, **(headers or {})})
+        response = self.getresponse()
+        return response.status, response.read()
+
+    def block(self, method, name, body=None):
+        return self.call(method, f"/v1/kv/blocks/{name}", body)
+
+    def store(self, names, query=""):
+        for name in names:
+            status, body = self.block("PUT", f"{name}?tokens=1{query}", content(name))
+            assert status == 201, body
+
+    def batch(self, route, names):
+        status, body = self.call("POST", f"/v1/kv/{route}", json.dumps({"keys": names}), {"content-type": "application/json"})
+        assert status == 200, body
+        return body
+
+    def read(self, names):
+        """The payloads of those blocks that are found, by name."""
+        found = {}
+        for first in range(0, len(names), 32):
+            part = names[first : first + 32]
+            frames, at = self.batch("get", part), 0
+            for name in part:
+                is_found, length = struct.unpack_from("<B7xQ", frames, at)
+                at += 24 + length
+                if is_found:
+                    found[name] = frames[at - length : at]
+        return found
