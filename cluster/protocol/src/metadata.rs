@@ -33,7 +33,7 @@ pub use member::{
     VersionRange,
 };
 pub use outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
-pub use services::{Keyring, SERVICES_MAX, Secret, Services, Sharing};
+pub use services::{KeySource, Keyring, SERVICES_MAX, Secret, Services, Sharing};
 pub use slots::{COPIES_MAX, SlotCounts, SlotRecord, Slots, SlotsStage};
 pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};

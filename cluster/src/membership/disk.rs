@@ -11,7 +11,9 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{CacheHandle, Deadline, Disk};
 use ultrakv_cache::BlockAddress;
-use ultrakv_cluster_protocol::metadata::{Command, MissedDeletions, Secret, Sharing, View};
+use ultrakv_cluster_protocol::metadata::{
+    Command, KeySource, MissedDeletions, Secret, Sharing, View,
+};
 use ultrakv_wire::BootId;
 
 use super::{Reconciler, ReconcilerShared};
@@ -31,6 +33,9 @@ struct DiskState {
     token: Option<String>,
     /// The secret and generation of each domain of a node without a cluster.
     domains: Vec<(Sharing, Secret, u64)>,
+    /// The keys of those of them that were restored from a backup.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    restored: Vec<(Sharing, KeySource)>,
 }
 
 /// What a start finds out about the disk tier.
@@ -87,8 +92,11 @@ impl Reconciler {
 }
 
 impl ReconcilerShared {
-    /// The secret and generation that a domain had in the last run of a node without a cluster.
-    pub(super) fn saved_domain(&self, sharing: &Sharing) -> Option<(Secret, u64)> {
+    /// The secret, generation and restored keys that a domain had in the last run of a node without a cluster.
+    pub(super) fn saved_domain(
+        &self,
+        sharing: &Sharing,
+    ) -> Option<(Secret, u64, Option<KeySource>)> {
         let mut domains = self
             .disk
             .saved
@@ -96,7 +104,9 @@ impl ReconcilerShared {
             .iter()
             .filter(|_| self.lanes.is_none());
         let (_, secret, generation) = domains.find(|(saved, ..)| saved == sharing)?;
-        Some((*secret, *generation))
+        let mut restored = self.disk.saved.restored.iter();
+        let restored = restored.find(|(saved, _)| saved == sharing);
+        Some((*secret, *generation, restored.map(|(_, keys)| *keys)))
     }
 
     /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
@@ -106,13 +116,19 @@ impl ReconcilerShared {
         };
         let _in_order = self.saving.lock().await;
         let (view, token) = (self.consensus.view(), self.disk.token.clone());
-        let services = view.services().iter().filter(|_| self.lanes.is_none());
-        let domains = services
-            .map(|(_, sharing, keyring)| (sharing.clone(), keyring.secret(), keyring.generation));
-        let state = rmp_serde::to_vec(&DiskState {
+        let mut state = DiskState {
             token,
-            domains: domains.collect(),
-        });
+            ..DiskState::default()
+        };
+        for (_, sharing, keyring) in view.services().iter().filter(|_| self.lanes.is_none()) {
+            state
+                .domains
+                .push((sharing.clone(), keyring.secret(), keyring.generation));
+            state
+                .restored
+                .extend(keyring.restored().map(|keys| (sharing.clone(), keys)));
+        }
+        let state = rmp_serde::to_vec(&state);
         disk.save_state(state.unwrap_or_default(), deadline).await
     }
 
@@ -181,6 +197,7 @@ mod tests {
         let state = DiskState {
             token: None,
             domains,
+            restored: Vec::new(),
         };
         assert_eq!(rmp_serde::to_vec(&state).unwrap(), golden);
         assert_eq!(rmp_serde::from_slice::<DiskState>(&golden).unwrap(), state);

@@ -198,9 +198,10 @@ impl ReconcilerShared {
                 secret,
             };
             Some(match saved {
-                Some((secret, generation)) => Command::ServiceRestore {
+                Some((secret, generation, restored)) => Command::ServiceRestore {
                     set: set(secret),
                     generation,
+                    restored,
                 },
                 // Drawn here and used only by whoever is first with this sharing.
                 None => Command::ServiceSet(set(Secret::from_bytes(self.entropy.draw().ok()?))),

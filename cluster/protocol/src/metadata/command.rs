@@ -17,7 +17,7 @@ use super::access::{PinKey, QuotaRecord, TokenDigest};
 use super::deletions::DeletedBlock;
 use super::jobs::{JobId, JobKind, JobState};
 use super::member::{Addresses, MemberCapacity, MemberState, VersionRange};
-use super::services::{Secret, Sharing};
+use super::services::{KeySource, Secret, Sharing};
 use super::slots::SlotsStage;
 use super::{ClusterId, packed};
 use crate::{Epoch, replica};
@@ -140,6 +140,8 @@ pub enum Command {
         set: ServiceSet,
         /// How often its domain was purged.
         generation: u64,
+        /// The keys that a restore had installed.
+        restored: Option<KeySource>,
     },
     /// Blocks were deleted while these members were down.
     DeletionsMissed {
@@ -155,6 +157,15 @@ pub enum Command {
         /// The log index of the last one that it applied.
         index: u64,
     },
+    /// As `Purge`, but the next generation has the keys of a backup.
+    DomainRestore {
+        /// The domain.
+        sharing: Sharing,
+        /// The generation that must be the present one.
+        generation: u64,
+        /// The backup's keys.
+        keys: KeySource,
+    },
 }
 
 impl Command {
@@ -163,6 +174,7 @@ impl Command {
     pub const fn since(&self) -> u16 {
         match self {
             Self::ServiceRestore { .. }
+            | Self::DomainRestore { .. }
             | Self::DeletionsMissed { .. }
             | Self::DeletionsApplied { .. } => 3,
             Self::StrategySet { .. } => 2,

@@ -80,6 +80,15 @@ impl<'de> Deserialize<'de> for Secret {
     }
 }
 
+/// What the keys of a domain are derived from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeySource {
+    /// The secret.
+    pub secret: Secret,
+    /// The purge generation.
+    pub generation: u64,
+}
+
 /// The secret of one sharing, which purge it is at, and who has not confirmed that yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyring {
@@ -88,6 +97,10 @@ pub struct Keyring {
     pub generation: u64,
     /// Lives that must confirm, each with the last generation that it did.
     waiting: BTreeMap<Incarnation, u64>,
+    /// The keys of a restored backup, until the next purge. Tags never derive from it, so an ended tag never returns. Left out
+    /// while there is none, so that builds that do not know it can read the snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restored: Option<KeySource>,
 }
 
 impl Keyring {
@@ -97,10 +110,26 @@ impl Keyring {
         self.secret
     }
 
+    /// The keys that a restore installed, if there was no purge since.
+    #[must_use]
+    pub const fn restored(&self) -> Option<KeySource> {
+        self.restored
+    }
+
+    /// What keys are derived from now.
+    #[must_use]
+    pub fn key_source(&self) -> KeySource {
+        self.restored.unwrap_or(KeySource {
+            secret: self.secret,
+            generation: self.generation,
+        })
+    }
+
     /// The domain of callers with this salt at the present generation.
     #[must_use]
     pub fn effective(&self, salt: &[u8]) -> EffectiveDomain {
-        DomainSecret::from_bytes(self.secret.0).effective(self.generation, salt)
+        let KeySource { secret, generation } = self.key_source();
+        DomainSecret::from_bytes(secret.0).effective(generation, salt)
     }
 
     /// What nodes call the domain at a generation among themselves.
@@ -202,7 +231,12 @@ impl Services {
         self.services.values().any(|used| used == sharing)
     }
 
-    pub(super) fn set(&mut self, set: &ServiceSet, generation: u64) -> Outcome {
+    pub(super) fn set(
+        &mut self,
+        set: &ServiceSet,
+        generation: u64,
+        restored: Option<KeySource>,
+    ) -> Outcome {
         if !is_name(&set.service) || !is_name(set.sharing.name()) {
             return Outcome::Refused(Refusal::Field {
                 field: FieldName::Name,
@@ -227,6 +261,7 @@ impl Services {
                 secret: set.secret,
                 generation,
                 waiting: BTreeMap::new(),
+                restored,
             });
         self.forget_unused(former);
         Outcome::Applied(Done::Set)
@@ -283,6 +318,7 @@ impl Services {
         &mut self,
         sharing: &Sharing,
         generation: u64,
+        restored: Option<KeySource>,
         lives: impl Iterator<Item = Incarnation>,
     ) -> Outcome {
         let Some(keyring) = self.keyrings.get_mut(sharing) else {
@@ -297,6 +333,7 @@ impl Services {
             });
         };
         keyring.generation = next;
+        keyring.restored = restored;
         for life in lives {
             keyring.waiting.entry(life).or_insert(generation);
         }

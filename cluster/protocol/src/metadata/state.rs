@@ -6,17 +6,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use ultrakv_config::StrategyOptions;
 use ultrakv_wire::{Incarnation, NodeId};
 
 use super::ClusterId;
 use super::access::Access;
-use super::command::{Command, Found, JobCreate, MemberStart, PinSet, ServiceSet};
+use super::command::{Command, Found, JobCreate, MemberJoin, MemberStart, PinSet, ServiceSet};
 use super::deletions::{Deletions, MissedDeletions};
 use super::entry::Entry;
 use super::jobs::{Job, Jobs};
 use super::member::{MemberState, Members};
 use super::outcome::{Done, Outcome, Present, Refusal};
-use super::services::{Services, Sharing};
+use super::services::{KeySource, Services, Sharing};
 use super::slots::Slots;
 use crate::directory::{self, Directory, Life, Section};
 
@@ -231,10 +232,7 @@ impl State {
         let core = &mut self.view.core;
         match command {
             Command::Found(_) => Outcome::Refused(Refusal::FoundedAlready),
-            Command::MemberJoin(join) => {
-                let (version, since) = (core.version, core.jobs.latest_unix_ms());
-                Arc::make_mut(&mut core.members).join(join, version, (index, since))
-            }
+            Command::MemberJoin(join) => self.member_join(index, join),
             Command::MemberStart(start) => self.member_start(index, start),
             Command::ShardStart { life, shard, boot } => self.shard_start(*life, *shard, *boot),
             Command::MemberState { life, from, to } => {
@@ -246,25 +244,27 @@ impl State {
             } => self.node_down(index, *life, *changed_index),
             Command::MemberLeave { life } => self.member_leave(index, *life),
             Command::VersionRaise { from, to } => self.raise(*from, *to),
-            Command::ServiceSet(set) => self.service_set(set, 0),
-            Command::ServiceRestore { set, generation } => self.service_set(set, *generation),
-            Command::ServiceRemove { service } => self.service(service, |core| {
-                Arc::make_mut(&mut core.access).forget_service(service);
-                Arc::make_mut(&mut core.services).remove(service)
-            }),
+            Command::ServiceSet(set) => self.service_set(set, 0, None),
+            Command::ServiceRestore {
+                set,
+                generation,
+                restored,
+            } => self.service_set(set, *generation, *restored),
+            Command::ServiceRemove { service } => self.service_remove(service),
             Command::StrategySet {
                 service,
                 strategy,
                 options,
-            } => Arc::make_mut(&mut core.services).set_strategy(
-                service,
-                strategy.as_deref(),
-                *options,
-            ),
+            } => self.strategy_set(service, strategy.as_deref(), *options),
             Command::Purge {
                 sharing,
                 generation,
-            } => self.purge(sharing, *generation),
+            } => self.purge(sharing, *generation, None),
+            Command::DomainRestore {
+                sharing,
+                generation,
+                keys,
+            } => self.purge(sharing, *generation, Some(*keys)),
             Command::PurgeConfirm(confirm) => Arc::make_mut(&mut core.services).confirm(confirm),
             Command::LeaseLost { life } => self.lease_lost(*life),
             Command::TokenSet(set) => Arc::make_mut(&mut core.access).set_token(set, index),
@@ -299,9 +299,36 @@ impl State {
         }
     }
 
-    fn service_set(&mut self, set: &ServiceSet, generation: u64) -> Outcome {
+    fn member_join(&mut self, index: u64, join: &MemberJoin) -> Outcome {
+        let core = &mut self.view.core;
+        let (version, since) = (core.version, core.jobs.latest_unix_ms());
+        Arc::make_mut(&mut core.members).join(join, version, (index, since))
+    }
+
+    fn service_remove(&mut self, service: &str) -> Outcome {
+        self.service(service, |core| {
+            Arc::make_mut(&mut core.access).forget_service(service);
+            Arc::make_mut(&mut core.services).remove(service)
+        })
+    }
+
+    fn strategy_set(
+        &mut self,
+        service: &str,
+        strategy: Option<&str>,
+        options: StrategyOptions,
+    ) -> Outcome {
+        Arc::make_mut(&mut self.view.core.services).set_strategy(service, strategy, options)
+    }
+
+    fn service_set(
+        &mut self,
+        set: &ServiceSet,
+        generation: u64,
+        restored: Option<KeySource>,
+    ) -> Outcome {
         self.service(&set.service, |core| {
-            Arc::make_mut(&mut core.services).set(set, generation)
+            Arc::make_mut(&mut core.services).set(set, generation, restored)
         })
     }
 
@@ -416,14 +443,19 @@ impl State {
         Outcome::Applied(Done::Set)
     }
 
-    fn purge(&mut self, sharing: &Sharing, generation: u64) -> Outcome {
+    fn purge(
+        &mut self,
+        sharing: &Sharing,
+        generation: u64,
+        restored: Option<KeySource>,
+    ) -> Outcome {
         let core = &mut self.view.core;
         let members = Arc::clone(&core.members);
         let lives = members.present().map(|(node, record)| Incarnation {
             node,
             boot: record.boot,
         });
-        let outcome = Arc::make_mut(&mut core.services).purge(sharing, generation, lives);
+        let outcome = Arc::make_mut(&mut core.services).purge(sharing, generation, restored, lives);
         if outcome.is_applied() {
             // What was pinned cannot be named any more.
             Arc::make_mut(&mut core.access).forget_pins(sharing);

@@ -9,6 +9,11 @@ const BLOCK: BlockAddress = BlockAddress {
     run: BlockKey::from_bytes([2; 32]),
 };
 
+const KEYS: KeySource = KeySource {
+    secret: Secret::from_bytes([6; 32]),
+    generation: 2,
+};
+
 fn missed(nodes: &[u128], blocks: usize) -> Command {
     Command::DeletionsMissed {
         nodes: nodes.iter().copied().map(NodeId::from_u128).collect(),
@@ -75,7 +80,16 @@ fn the_commands_of_version_3_are_encoded_as_their_golden_file() {
     };
     let (node, index) = (NodeId::from_u128(2), 7);
     let commands = vec![
-        Command::ServiceRestore { set, generation: 4 },
+        Command::DomainRestore {
+            sharing: set.sharing.clone(),
+            generation: 4,
+            keys: KEYS,
+        },
+        Command::ServiceRestore {
+            set,
+            generation: 4,
+            restored: Some(KEYS),
+        },
         missed(&[2], 1),
         Command::DeletionsApplied { node, index },
     ];
