@@ -9,6 +9,7 @@ pub(crate) mod ticks;
 mod live;
 
 pub use host::{EntryHost, HostLinks, HostPlan, Proposer, Roll, SlotWord, Tenured};
+pub(crate) use host::{SlotCursor, SlotPage};
 pub use router::{EntryError, EntryFound, EntryOptions, EntryRefusal, EntryRouter};
 #[cfg(feature = "sabotage")]
 pub use ultrakv_cluster_protocol::replica::Sabotage;

@@ -6,11 +6,13 @@
 //!                  ├─ rate: request rates across the cluster ───────────────────────┘
 //!                  └─ admin: status, jobs, tokens, quotas, pins, purges ─┬─ Raft
 //!   membership: applies committed metadata to this node ─────────────────┘
+//!   backup: exports and restores entries, blocks and metadata
 //! ```
 //!
 //! The pure state machines, the transport and Raft are crates of their own, which this one re-exports.
 
 mod admin;
+pub mod backup;
 pub mod block;
 mod domains;
 pub mod entry;

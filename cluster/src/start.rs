@@ -186,6 +186,7 @@ pub(crate) async fn start(
         disk: find_disk(&plan, node)?,
         ..directed(&plan, node, outside, host, surroundings, mover)
     });
+    let _ = desks.backup.set(Arc::downgrade(&directed));
     node.attach(branch(&plan, node, &directed, &parts, &proposals))
         .await?;
     let blocks = parts.router();

@@ -129,7 +129,7 @@ impl ClusterHandle {
     }
 
     /// Waits until every life that may serve the former generation has confirmed that it does not, this one among them.
-    async fn confirmed(
+    pub(crate) async fn confirmed(
         &self,
         sharing: &Sharing,
         generation: u64,

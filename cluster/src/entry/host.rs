@@ -29,6 +29,7 @@ mod tenure;
 use std::sync::Arc;
 
 use bytes::Bytes;
+pub(crate) use extension::export::{SlotCursor, SlotPage};
 use extension::{ExtensionMsg, ShardExtension};
 use slot_states::SlotStates;
 pub use slot_states::{Roll, SlotWord};

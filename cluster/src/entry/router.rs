@@ -17,7 +17,7 @@ pub use request::{EntryError, EntryFound, EntryOptions, EntryRefusal};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::telemetry::ROUTE;
 use ultrakv_actors::{Domain, RequestError, telemetry};
-use ultrakv_cache::entry_slot;
+use ultrakv_cache::{EntryClass, entry_slot};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
     Answer, Delay, Found, Key, OnlyIf, Op, Ownership, Refusal, Request, Version,
@@ -249,6 +249,26 @@ impl EntryRouter {
         };
         wire::answer(slot, &answer)
             .map_err(|error| refused("entry_answer", error.to_string(), "report this as a fault"))
+    }
+
+    /// Writes an entry of a backup, unless its key has one.
+    pub(crate) async fn restore(
+        &self,
+        key: Key,
+        value: &[u8],
+        (class, ttl_ms): (EntryClass, Option<u64>),
+        deadline: Deadline,
+    ) -> Result<(), EntryError> {
+        let op = Op::Put {
+            value: Arc::from(value),
+            class,
+            ttl_ms,
+            only_if: OnlyIf::Absent,
+        };
+        match self.write(key, op, deadline).await {
+            Ok(_) | Err(EntryError::Conflict { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     async fn write(

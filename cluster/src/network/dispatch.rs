@@ -3,7 +3,7 @@
 //! Requests are refused until their handler has started.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -20,8 +20,10 @@ use ultrakv_cluster_transport::{BulkLane, QuicLane, trace};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
+use crate::backup;
 use crate::block::BlockService;
 use crate::entry::{EntryHost, EntryRouter};
+use crate::membership::ReconcilerShared;
 use crate::rate::Rates;
 
 /// Sends to other nodes: block bytes over the bulk transport, everything else over QUIC.
@@ -107,6 +109,7 @@ pub(crate) struct Handlers {
     pub(crate) blocks: OnceLock<BlockService>,
     pub(crate) mesh: OnceLock<Mesh>,
     pub(crate) rates: OnceLock<Rates>,
+    pub(crate) backup: OnceLock<Weak<ReconcilerShared>>,
 }
 
 impl fmt::Debug for Handlers {
@@ -145,6 +148,15 @@ impl Handlers {
             Kind::Entry => {
                 let (entries, _) = self.entries.get().ok_or_else(not_yet)?;
                 entries.serve_entry(peer, ask).await
+            }
+            // Only a backup's requests have a payload.
+            Kind::BlockRead if !ask.payload.is_empty() => {
+                let node = self
+                    .backup
+                    .get()
+                    .and_then(Weak::upgrade)
+                    .ok_or_else(not_yet)?;
+                backup::serve(&node, &ask).await
             }
             Kind::BlockRead | Kind::BlockWrite | Kind::BlockAsk => {
                 let blocks = self.blocks.get().ok_or_else(not_yet)?;

@@ -3,6 +3,7 @@
 //! Everything runs within the shard's step, so nothing here waits. Requests and replication messages arrive in batches, and
 //! responses and outgoing messages are sent at the end of the step.
 
+pub(super) mod export;
 #[cfg(test)]
 mod tests;
 
@@ -78,6 +79,8 @@ pub(super) enum ExtensionMsg {
     },
     /// What replicas of a peer say.
     Notes(Vec<Note>),
+    /// A backup reads entries.
+    Export(export::Export),
     /// A domain is void.
     Retire {
         tag: DomainTag,
@@ -641,6 +644,7 @@ impl ShardGuest for ShardExtension {
                     }
                 }
                 ExtensionMsg::Notes(notes) => self.said.push_back((notes.into_iter(), permit)),
+                ExtensionMsg::Export(export) => self.export(export, world),
                 ExtensionMsg::Retire { tag, reply } => self.retire(tag, reply),
             }
         }

@@ -1,0 +1,78 @@
+//! Backup and restore of a running cluster, as a stream in the archive format of `docs/backup.md`.
+//!
+//! [`ClusterHandle::export`] gathers an archive from all members, [`Verifier`] checks one, and [`ClusterHandle::restore`] applies
+//! one. Where archives are stored is the caller's concern.
+
+mod archive;
+mod error;
+mod export;
+mod peer;
+mod restore;
+
+use std::time::Duration;
+
+pub use archive::{Summary, Verifier};
+use bytes::Bytes;
+pub use error::BackupError;
+use futures::stream::BoxStream;
+pub(crate) use peer::serve;
+pub use restore::Restored;
+use ultrakv_actors::Deadline;
+use ultrakv_cluster_protocol::metadata::View;
+
+use crate::handle::ClusterHandle;
+
+/// The bytes of an archive, in order.
+pub type Chunks = BoxStream<'static, Result<Bytes, BackupError>>;
+
+/// The version of commands from which every member supports backups.
+const CLUSTER_VERSION_MIN: u16 = 3;
+/// The time for one request, which may carry the largest block.
+const STEP: Duration = Duration::from_secs(60);
+/// How long a failed request is repeated, which covers a failover.
+const RETRY_FOR: Duration = Duration::from_secs(10);
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+impl ClusterHandle {
+    /// Whether this node is the Raft leader, as far as it knows. A standalone node is.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.inner.directed.consensus.leader() == Some(self.node_id())
+    }
+
+    fn step_deadline(&self) -> Deadline {
+        self.clock().deadline(STEP)
+    }
+
+    /// Waits before a failed request is repeated. Returns false if the time for that has passed.
+    async fn may_retry(&self, until: Deadline) -> bool {
+        tokio::time::sleep(RETRY_AFTER).await;
+        !until.passed(self.clock().now())
+    }
+
+    /// The current metadata, if every member can take part.
+    async fn backup_view(&self) -> Result<View, BackupError> {
+        let consensus = &self.inner.directed.consensus;
+        let read = consensus.read_point(self.clock().deadline(RETRY_FOR)).await;
+        read.map_err(|error| BackupError::Unavailable(error.to_string()))?;
+        let view = View::clone(&consensus.view());
+        if view.version() < CLUSTER_VERSION_MIN {
+            let reason = "not every member has been upgraded to a version with backups";
+            return Err(BackupError::Unavailable(reason.to_owned()));
+        }
+        let members = view.members();
+        let down = members.present().find(|(node, _)| !members.is_alive(*node));
+        if let Some((node, member)) = down {
+            return Err(BackupError::Unavailable(format!(
+                "member {node} is {}",
+                member.state
+            )));
+        }
+        Ok(view)
+    }
+}
+
+/// A length as a count.
+fn count(length: usize) -> u64 {
+    u64::try_from(length).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,93 @@
+//! The errors of backups, wherever they are made, stored or restored.
+
+use std::io;
+
+use crate::domains::UnknownService;
+
+/// Why a backup operation failed. Only [`BackupError::Incomplete`] leaves a cluster changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BackupError {
+    /// The bytes are not an intact archive.
+    #[error("the archive is damaged: {0}")]
+    Damaged(&'static str),
+    /// A newer build wrote the archive.
+    #[error("the archive has format version {0}, which is newer than this binary reads")]
+    Newer(u32),
+    /// The archive's bytes stopped arriving.
+    #[error("the transfer of the archive was interrupted: {0}")]
+    Interrupted(String),
+    /// No such service.
+    #[error(transparent)]
+    Unknown(#[from] UnknownService),
+    /// The cluster cannot take the archive's metadata.
+    #[error("the archive does not fit this cluster: {0}")]
+    Mismatch(String),
+    /// A member cannot take part.
+    #[error("the whole cluster is needed, but {0}")]
+    Unavailable(String),
+    /// A restore failed after it had begun to change the cluster.
+    #[error("the restore is incomplete: {0}")]
+    Incomplete(String),
+    /// The location is missing or invalid.
+    #[error("the backup location cannot be used: {0}")]
+    Location(String),
+    /// No such archive.
+    #[error("there is no such archive or folder")]
+    NotFound,
+    /// A file or the object store failed.
+    #[error("the backup storage failed: {0}")]
+    Storage(String),
+    /// The node runs one operation at a time.
+    #[error("another backup operation is running on this node")]
+    Running,
+}
+
+impl BackupError {
+    /// A stable name for machines.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Damaged(_) => "backup_damaged",
+            Self::Newer(_) => "backup_newer",
+            Self::Interrupted(_) => "backup_interrupted",
+            Self::Unknown(error) => error.code(),
+            Self::Mismatch(_) => "backup_mismatch",
+            Self::Unavailable(_) => "backup_unavailable",
+            Self::Incomplete(_) => "restore_incomplete",
+            Self::Location(_) => "backup_location",
+            Self::NotFound => "backup_not_found",
+            Self::Storage(_) => "backup_storage",
+            Self::Running => "backup_running",
+        }
+    }
+
+    /// What the caller can do about it.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Damaged(_) => "use another copy of the archive; nothing was changed",
+            Self::Newer(_) => "use the version of UltraKV that wrote the archive, or a later one",
+            Self::Interrupted(_) => "see the node's log for the cause, and try again",
+            Self::Unknown(error) => error.hint(),
+            Self::Mismatch(_) => {
+                "configure the archive's services and share groups, or restore a single service"
+            }
+            Self::Unavailable(_) => {
+                "bring every member up, or `ultrakv node forget` one that is permanently gone"
+            }
+            Self::Incomplete(_) => "remove the cause and repeat the restore, which starts over",
+            Self::Location(_) => "use a path or s3://BUCKET/PREFIX; see docs/backup.md",
+            Self::NotFound => {
+                "check the name; `ultrakv backup list` shows the archives in a folder"
+            }
+            Self::Storage(_) => "check the free space, the permissions and the credentials",
+            Self::Running => "wait until it has finished; /v1/backups/status shows its progress",
+        }
+    }
+}
+
+impl From<io::Error> for BackupError {
+    fn from(error: io::Error) -> Self {
+        Self::Storage(error.to_string())
+    }
+}

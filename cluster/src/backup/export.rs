@@ -1,0 +1,319 @@
+//! Gathers an archive: the metadata, each slot's entries from its owner, and one copy of each block.
+//!
+//! All members' blocks are listed first. That finds an unreachable member before a byte is sent, removes duplicates, and puts
+//! parents before their children, which is the order in which a restore can link them.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use ultrakv_actors::DomainTag;
+use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, SLOT_COUNT};
+use ultrakv_cluster_protocol::metadata::{Sharing, TokenRecord, View};
+use ultrakv_cluster_protocol::replica::Key;
+use ultrakv_wire::NodeId;
+
+use super::archive::{
+    BlockRecord, DomainRecord, Encoder, EntryRecord, Manifest, Record, ServiceRecord,
+};
+use super::peer::{Found, ListedBlock, Listing, Request, failed, unpack};
+use super::{BackupError, Chunks, RETRY_FOR, count};
+use crate::domains::UnknownService;
+use crate::entry::{SlotCursor, SlotPage};
+use crate::handle::ClusterHandle;
+
+const REQUEST_SLOTS_MAX: usize = 1_024;
+const REQUEST_BLOCKS_MAX: usize = 256;
+/// A larger block is read alone.
+const REQUEST_BYTES_MAX: u64 = 4 << 20;
+
+/// A block that is still to be read.
+struct Wanted {
+    node: NodeId,
+    tag: DomainTag,
+    bytes: u64,
+    record: BlockRecord,
+}
+
+/// A backup in progress.
+struct Export {
+    cluster: ClusterHandle,
+    /// The index of each domain in the manifest.
+    domains: BTreeMap<DomainTag, usize>,
+    /// The slots that are still to be read, each with the last key that was.
+    slots: BTreeMap<u16, Option<Key>>,
+    blocks: VecDeque<Wanted>,
+    missed_blocks: u64,
+    encoder: Encoder,
+    is_ended: bool,
+}
+
+impl ClusterHandle {
+    /// Begins a backup of the cluster, or of one service and those that it shares blocks with. Returns the bytes of its blocks,
+    /// as an estimate of its size, and the archive, which is read from the members as it is polled.
+    ///
+    /// # Errors
+    /// If there is no such service, or a member cannot be read. The stream fails if a member fails later.
+    pub async fn export(&self, service: Option<&str>) -> Result<(u64, Chunks), BackupError> {
+        let view = self.backup_view().await?;
+        let (manifest, domains) = manifest(&view, service, self.clock().unix().0)?;
+        let members: Vec<NodeId> = view.members().present().map(|(node, _)| node).collect();
+        let mut export = Export {
+            cluster: self.clone(),
+            domains,
+            slots: (0..SLOT_COUNT).map(|slot| (slot, None)).collect(),
+            blocks: VecDeque::new(),
+            missed_blocks: 0,
+            encoder: Encoder::new(),
+            is_ended: false,
+        };
+        export
+            .encoder
+            .write(&Record::Manifest(Box::new(manifest)), &[], Bytes::new())?;
+        export.list_blocks(members).await?;
+        let bytes: u64 = export.blocks.iter().map(|block| block.bytes).sum();
+        Ok((
+            bytes,
+            stream::try_unfold(export, Export::next_chunk).boxed(),
+        ))
+    }
+}
+
+/// The manifest, and the index in it of each domain.
+fn manifest(
+    view: &View,
+    service: Option<&str>,
+    now_ms: u64,
+) -> Result<(Manifest, BTreeMap<DomainTag, usize>), BackupError> {
+    let (services, access) = (view.services(), view.access());
+    let only = match service {
+        Some(name) => {
+            let unknown = || UnknownService {
+                service: name.to_owned(),
+            };
+            Some(services.find(name).ok_or_else(unknown)?.0)
+        }
+        None => None,
+    };
+    let mut domains: BTreeMap<&Sharing, (DomainTag, DomainRecord)> = BTreeMap::new();
+    for (name, sharing, keyring) in services.iter() {
+        if only.is_some_and(|only| only != sharing) {
+            continue;
+        }
+        let (_, domain) = domains.entry(sharing).or_insert_with(|| {
+            let pins = access.pins().filter(|(pin, _)| pin.sharing == *sharing);
+            let domain = DomainRecord {
+                sharing: sharing.clone(),
+                keys: keyring.key_source(),
+                services: Vec::new(),
+                pins: pins.map(|(pin, record)| (pin.key, *record)).collect(),
+            };
+            (keyring.tag(keyring.generation), domain)
+        });
+        domain.services.push(ServiceRecord {
+            name: name.to_owned(),
+            strategy: services.strategy(name).map(str::to_owned),
+            options: services.options(name),
+            quota: access.quota(name).copied(),
+        });
+    }
+    let indexes = domains
+        .values()
+        .map(|(tag, _)| *tag)
+        .zip(0_usize..)
+        .collect();
+    let tokens = access.tokens().filter(|_| only.is_none());
+    let manifest = Manifest {
+        created_unix_ms: now_ms,
+        cluster: view.cluster().unwrap_or_default(),
+        domains: domains.into_values().map(|(_, domain)| domain).collect(),
+        tokens: tokens
+            .map(|(digest, token)| (*digest, TokenRecord::clone(token)))
+            .collect(),
+    };
+    Ok((manifest, indexes))
+}
+
+impl Export {
+    async fn next_chunk(mut self) -> Result<Option<(Bytes, Self)>, BackupError> {
+        loop {
+            if let Some(chunk) = self.encoder.pop() {
+                return Ok(Some((chunk, self)));
+            }
+            if !self.slots.is_empty() {
+                self.write_entries().await?;
+            } else if !self.blocks.is_empty() {
+                self.write_blocks().await?;
+            } else if self.is_ended {
+                return Ok(None);
+            } else {
+                let missed_blocks = self.missed_blocks;
+                self.encoder
+                    .write(&Record::End { missed_blocks }, &[], Bytes::new())?;
+                self.is_ended = true;
+            }
+        }
+    }
+
+    async fn list_blocks(&mut self, members: Vec<NodeId>) -> Result<(), BackupError> {
+        // The copy to read of each block; none while no copy knows its run, without which it cannot be addressed.
+        let mut chosen: BTreeMap<[u8; 32], Option<Wanted>> = BTreeMap::new();
+        for node in members {
+            let mut next = Some((0, 0));
+            while let Some((shard, from)) = next {
+                let response = self
+                    .cluster
+                    .call_member(node, &Request::List(shard, from))
+                    .await?;
+                let listing: Listing = unpack(node, &response)?;
+                for block in listing.blocks {
+                    if let Some(domain) = self.domains.get(&block.tag) {
+                        choose(chosen.entry(block.key).or_default(), node, *domain, &block);
+                    }
+                }
+                next = listing.next;
+            }
+        }
+        let listed = chosen.len();
+        let mut blocks: Vec<Wanted> = chosen.into_values().flatten().collect();
+        blocks.sort_unstable_by_key(|block| (block.record.depth, block.node, block.tag));
+        self.missed_blocks = count(listed - blocks.len());
+        self.blocks = blocks.into();
+        Ok(())
+    }
+
+    /// The owner of the first slot that is left, and some of its slots.
+    fn next_slots(&self) -> Option<(NodeId, Vec<SlotCursor>)> {
+        let view = self.cluster.inner.directed.consensus.view();
+        let owner = |slot: u16| Some(view.slots().get(slot)?.ownership.owner()?.node);
+        let node = owner(*self.slots.keys().next()?)?;
+        let owned = self
+            .slots
+            .iter()
+            .filter(|(slot, _)| owner(**slot) == Some(node));
+        let cursors = owned
+            .take(REQUEST_SLOTS_MAX)
+            .map(|(slot, after)| (*slot, after.clone()));
+        Some((node, cursors.collect()))
+    }
+
+    /// Reads a page that makes progress. Slots may change owners meanwhile.
+    async fn read_entries(&self) -> Result<SlotPage, BackupError> {
+        let until = self.cluster.clock().deadline(RETRY_FOR);
+        loop {
+            if let Some((node, slots)) = self.next_slots() {
+                let response = self
+                    .cluster
+                    .call_member(node, &Request::Entries(slots))
+                    .await?;
+                let page: SlotPage = unpack(node, &response)?;
+                if !page.finished.is_empty() || page.unfinished.is_some() {
+                    return Ok(page);
+                }
+            }
+            if !self.cluster.may_retry(until).await {
+                let reason = "a slot has no owner that serves its entries";
+                return Err(BackupError::Unavailable(reason.to_owned()));
+            }
+        }
+    }
+
+    async fn write_entries(&mut self) -> Result<(), BackupError> {
+        let page = self.read_entries().await?;
+        let now_ms = self.cluster.clock().unix().0;
+        for entry in page.entries {
+            let domain = self.domains.get(&entry.key.tag());
+            let (Some(&domain), Some(&namespace)) = (domain, entry.key.domain.last_chunk::<16>())
+            else {
+                continue;
+            };
+            let record = Record::Entry(EntryRecord {
+                domain,
+                namespace,
+                name_bytes: entry.key.name.len(),
+                is_kept: entry.class == EntryClass::Kept,
+                expires_unix_ms: entry.ttl_ms.map(|ms| now_ms.saturating_add(ms)),
+            });
+            self.encoder
+                .write(&record, &entry.key.name, Bytes::from_owner(entry.value))?;
+        }
+        for slot in page.finished {
+            self.slots.remove(&slot);
+        }
+        self.slots.extend(page.unfinished);
+        Ok(())
+    }
+
+    /// Takes the next blocks that one request can read.
+    fn next_blocks(&mut self) -> Option<(NodeId, DomainTag, Vec<BlockRecord>)> {
+        let Wanted {
+            node,
+            tag,
+            mut bytes,
+            record,
+        } = self.blocks.pop_front()?;
+        let mut records = vec![record];
+        while records.len() < REQUEST_BLOCKS_MAX
+            && let Some(next) = self.blocks.front()
+            && (next.node, next.tag) == (node, tag)
+            && bytes + next.bytes <= REQUEST_BYTES_MAX
+        {
+            bytes += next.bytes;
+            records.push(next.record);
+            self.blocks.pop_front();
+        }
+        Some((node, tag, records))
+    }
+
+    async fn write_blocks(&mut self) -> Result<(), BackupError> {
+        let Some((node, tag, records)) = self.next_blocks() else {
+            return Ok(());
+        };
+        let addresses = records.iter().map(|block| (block.key, block.run)).collect();
+        let request = Request::Read(tag, addresses);
+        let response = self.cluster.call_member(node, &request).await?;
+        let found: Found = response.header().map_err(|error| failed(node, error))?;
+        let (mut found, mut payload) = (found.blocks.into_iter(), response.payload);
+        let now_ms = self.cluster.clock().unix().0;
+        for mut record in records {
+            let Some((encoded, ttl_ms)) = found.next().flatten() else {
+                self.missed_blocks += 1;
+                continue;
+            };
+            let header = BlockHeader::decode(&encoded).map_err(|error| failed(node, error))?;
+            let length = usize::try_from(header.payload_bytes).unwrap_or(usize::MAX);
+            let data = payload.split_to(length.min(payload.len()));
+            if !header.verify(&BlockKey::from_bytes(record.key), &data) {
+                return Err(failed(node, "a block does not match its checksum"));
+            }
+            record.expires_unix_ms = ttl_ms.map(|ms| now_ms.saturating_add(ms));
+            self.encoder.write(&Record::Block(record), &encoded, data)?;
+        }
+        Ok(())
+    }
+}
+
+/// Chooses this copy of a block if it is the first that can be addressed, or has a stronger pin or knows more of its chain.
+fn choose(chosen: &mut Option<Wanted>, node: NodeId, domain: usize, block: &ListedBlock) {
+    let is_better =
+        |chosen: &Wanted| (block.pin, block.depth) > (chosen.record.pin, chosen.record.depth);
+    if let Some(run) = block.run
+        && chosen.as_ref().is_none_or(is_better)
+    {
+        let record = BlockRecord {
+            domain,
+            key: block.key,
+            run,
+            parent: block.parent,
+            depth: block.depth,
+            pin: block.pin,
+            expires_unix_ms: None,
+        };
+        *chosen = Some(Wanted {
+            node,
+            tag: block.tag,
+            bytes: block.bytes,
+            record,
+        });
+    }
+}

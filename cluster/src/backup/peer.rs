@@ -1,0 +1,210 @@
+//! The requests with which a backup reads each member's entries and blocks.
+//!
+//! They travel over the bulk transport as [`Kind::BlockRead`], with the request as the payload. Their header is not that of a block
+//! read, so a node without backups refuses them.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use ultrakv_actors::{Deadline, DomainTag};
+use ultrakv_cache::{BlockAddress, BlockKey, Pin};
+use ultrakv_cluster_transport::peer::{Caller as _, Parcel, Refused};
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::Kind;
+
+use super::archive::PinKind;
+use super::{BackupError, RETRY_FOR, STEP};
+use crate::block::domain_of;
+use crate::entry::SlotCursor;
+use crate::handle::ClusterHandle;
+use crate::membership::ReconcilerShared;
+
+const LIST_BLOCKS_MAX: u32 = 1_024;
+
+/// The header of a message whose content is its payload.
+#[derive(Serialize)]
+struct Marker {
+    backup: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// The response's payload is a [`crate::entry::SlotPage`].
+    Entries(Vec<SlotCursor>),
+    /// A shard, or the disk after the last shard, and a position in it. The response's payload is a [`Listing`].
+    List(usize, u32),
+    /// The key and run of each block. The response's header is a [`Found`], and its payload the blocks' bytes.
+    Read(DomainTag, Vec<([u8; 32], [u8; 32])>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Listing {
+    pub(super) blocks: Vec<ListedBlock>,
+    /// The shard and position at which the listing continues.
+    pub(super) next: Option<(usize, u32)>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct ListedBlock {
+    pub(super) tag: DomainTag,
+    pub(super) key: [u8; 32],
+    pub(super) run: Option<[u8; 32]>,
+    pub(super) parent: Option<[u8; 32]>,
+    pub(super) depth: u16,
+    pub(super) pin: PinKind,
+    pub(super) bytes: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Found {
+    /// The encoded header and the TTL of each block that is still there.
+    pub(super) blocks: Vec<Option<(Vec<u8>, Option<u64>)>>,
+}
+
+fn refused(error: impl Display) -> Refused {
+    Refused {
+        code: "backup_read".to_owned(),
+        message: error.to_string(),
+        hint: "repeat the request".to_owned(),
+    }
+}
+
+fn pack(kind: Kind, content: &impl Serialize) -> Result<Parcel, Refused> {
+    let payload = rmp_serde::to_vec(content).map_err(refused)?;
+    Parcel::new(kind, &Marker { backup: true }, payload.into()).map_err(refused)
+}
+
+/// The error for a member that gave no usable response.
+pub(super) fn failed(node: NodeId, error: impl Display) -> BackupError {
+    BackupError::Unavailable(format!("member {node} could not be read: {error}"))
+}
+
+/// Serves a request of this node or another.
+pub(crate) async fn serve(node: &ReconcilerShared, request: &Parcel) -> Result<Parcel, Refused> {
+    let deadline = node.clock.deadline(STEP);
+    let request: Request = rmp_serde::from_slice(&request.payload).map_err(refused)?;
+    match request {
+        Request::Entries(slots) => {
+            let page = node.host.export(slots, deadline).await.map_err(refused)?;
+            pack(Kind::Answer, &page)
+        }
+        Request::List(shard, from) => list(node, shard, from, deadline).await,
+        Request::Read(tag, blocks) => read(node, tag, blocks, deadline).await,
+    }
+}
+
+async fn list(
+    node: &ReconcilerShared,
+    shard: usize,
+    from: u32,
+    deadline: Deadline,
+) -> Result<Parcel, Refused> {
+    let page = node
+        .cache
+        .list_blocks(shard, from, LIST_BLOCKS_MAX, deadline);
+    let page = page.await.map_err(refused)?;
+    let tags = node.domains.load().tags();
+    let blocks = page.blocks.iter().filter_map(|listed| {
+        Some(ListedBlock {
+            tag: *tags.get(&listed.arena)?,
+            key: *listed.key.as_bytes(),
+            run: listed.run.map(|run| *run.as_bytes()),
+            parent: listed.parent.map(|parent| *parent.as_bytes()),
+            depth: listed.depth,
+            pin: match listed.pin {
+                Pin::None => PinKind::None,
+                Pin::Soft => PinKind::Soft,
+                Pin::Hard => PinKind::Hard,
+            },
+            bytes: listed.payload_bytes,
+        })
+    });
+    // The disk comes last, so a block that is demoted meanwhile is still listed.
+    let parts = node.cache.shards() + usize::from(node.cache.disk().is_some());
+    let next_part = (shard + 1 < parts).then_some((shard + 1, 0));
+    let listing = Listing {
+        blocks: blocks.collect(),
+        next: page.next.map(|from| (shard, from)).or(next_part),
+    };
+    pack(Kind::Answer, &listing)
+}
+
+async fn read(
+    node: &ReconcilerShared,
+    tag: DomainTag,
+    blocks: Vec<([u8; 32], [u8; 32])>,
+    deadline: Deadline,
+) -> Result<Parcel, Refused> {
+    let addresses: Vec<BlockAddress> = blocks
+        .into_iter()
+        .map(|(key, run)| BlockAddress {
+            key: BlockKey::from_bytes(key),
+            run: BlockKey::from_bytes(run),
+        })
+        .collect();
+    let arena = node.domains.load().arena(tag);
+    let leased = match arena {
+        Some(arena) => {
+            let domain = domain_of(tag, arena);
+            node.cache
+                .peek(&domain, &addresses, deadline)
+                .await
+                .map_err(refused)?
+        }
+        None => vec![None; addresses.len()],
+    };
+    let headers = leased.iter().map(|block| {
+        let block = block.as_ref()?;
+        Some((block.header.encode().to_vec(), block.ttl_ms))
+    });
+    let found = Found {
+        blocks: headers.collect(),
+    };
+    let payloads: Vec<Bytes> = leased
+        .into_iter()
+        .flatten()
+        .map(|block| block.payload)
+        .collect();
+    let payload = match payloads.as_slice() {
+        [one] => one.clone(),
+        several => Bytes::from(several.concat()),
+    };
+    Parcel::new(Kind::Answer, &found, payload).map_err(refused)
+}
+
+impl ClusterHandle {
+    /// Sends a request to a member, which may be this node, and repeats it for a while if it fails.
+    pub(super) async fn call_member(
+        &self,
+        node: NodeId,
+        request: &Request,
+    ) -> Result<Parcel, BackupError> {
+        let here = &self.inner.directed;
+        let request = pack(Kind::BlockRead, request).map_err(|error| failed(node, error))?;
+        let until = self.clock().deadline(RETRY_FOR);
+        loop {
+            let response = match &here.lanes {
+                Some(lanes) if node != here.me => {
+                    let call = lanes.call(node, request.clone(), self.step_deadline());
+                    call.await.map_err(|error| failed(node, error))
+                }
+                _ => serve(here, &request)
+                    .await
+                    .map_err(|error| failed(node, error)),
+            };
+            if response.is_ok() || !self.may_retry(until).await {
+                return response;
+            }
+        }
+    }
+}
+
+/// Decodes the payload of a member's response.
+pub(super) fn unpack<T: DeserializeOwned>(
+    node: NodeId,
+    response: &Parcel,
+) -> Result<T, BackupError> {
+    rmp_serde::from_slice(&response.payload).map_err(|error| failed(node, error))
+}

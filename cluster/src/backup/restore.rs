@@ -1,0 +1,406 @@
+//! Applies an archive: purges its domains, installs their keys and metadata, and writes entries and blocks as a client would.
+//!
+//! Writes are routed by this cluster's own layout, so it does not matter how many nodes the archive came from.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use ultrakv_actors::{BlockPut, Domain, PutError, Stored};
+use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin};
+use ultrakv_cluster_protocol::metadata::{
+    Command, Outcome, PinKey, PinSet, QuotaSet, Sharing, State, TokenSet, View,
+};
+use ultrakv_cluster_protocol::replica::Key;
+
+use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
+use super::{BackupError, Chunks, RETRY_FOR, Verifier};
+use crate::block::Ack;
+use crate::entry::EntryError;
+use crate::handle::ClusterHandle;
+
+const PROPOSAL_COMMANDS_MAX: usize = 64;
+/// Records that are written concurrently.
+const BATCH_RECORDS_MAX: usize = 64;
+const BATCH_BYTES: usize = 4 << 20;
+
+/// What a restore did.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The services whose data was replaced.
+    pub services: Vec<String>,
+    /// Tokens that were added.
+    pub tokens: u64,
+    /// Entries that were written.
+    pub entries: u64,
+    /// Blocks that were stored. Later ones may have evicted earlier ones.
+    pub blocks: u64,
+    /// Entries and blocks whose TTL had run out.
+    pub expired: u64,
+    /// Blocks that the cache did not admit, for their size, a quota or its policy.
+    pub refused_blocks: u64,
+}
+
+/// The metadata changes of a restore.
+#[derive(Default)]
+struct Plan {
+    commands: Vec<Command>,
+    /// For each domain of the archive that is restored, the generation that it gets.
+    domains: Vec<Option<(Sharing, u64)>>,
+    report: Restored,
+}
+
+/// What became of a record.
+enum Written {
+    Entry,
+    Block,
+    Expired,
+    Refused,
+    /// It is not part of this restore.
+    Skipped,
+}
+
+fn incomplete(error: impl Display) -> BackupError {
+    BackupError::Incomplete(error.to_string())
+}
+
+impl Plan {
+    fn new(view: &View, manifest: &Manifest, service: Option<&str>) -> Result<Self, BackupError> {
+        let mut plan = Self::default();
+        for domain in &manifest.domains {
+            let has = |name: &str| domain.services.iter().any(|service| service.name == name);
+            let restored = if service.is_none_or(has) {
+                Some((domain.sharing.clone(), plan.add_domain(view, domain)?))
+            } else {
+                None
+            };
+            plan.domains.push(restored);
+        }
+        if let Some(name) = service.filter(|_| plan.commands.is_empty()) {
+            return Err(BackupError::Mismatch(format!("it has no service {name:?}")));
+        }
+        // The cluster that made the backup knows its tokens better: those that it lacks were revoked.
+        if service.is_none() && view.cluster() != Some(manifest.cluster) {
+            plan.add_tokens(view, manifest);
+        }
+        // A trial on a copy finds whatever the metadata would refuse.
+        let mut trial = State::resume(view.clone());
+        for (command, index) in plan.commands.iter().zip(view.applied_index() + 1..) {
+            applied(trial.apply(index, command)).map_err(BackupError::Mismatch)?;
+        }
+        Ok(plan)
+    }
+
+    /// Returns the generation that the domain gets.
+    fn add_domain(&mut self, view: &View, domain: &DomainRecord) -> Result<u64, BackupError> {
+        let sharing = &domain.sharing;
+        let lacking = || BackupError::Mismatch(format!("the cluster has no {}", sharing.label()));
+        let generation = view
+            .services()
+            .keyring(sharing)
+            .ok_or_else(lacking)?
+            .generation;
+        self.commands.push(Command::DomainRestore {
+            sharing: sharing.clone(),
+            generation,
+            keys: domain.keys,
+        });
+        // Quotas are set after the pins, which may be older than the quota and exceed it.
+        let mut quotas = Vec::new();
+        for service in &domain.services {
+            let name = &service.name;
+            if view
+                .services()
+                .find(name)
+                .is_none_or(|(found, _)| found != sharing)
+            {
+                let label = sharing.label();
+                return Err(BackupError::Mismatch(format!(
+                    "{name:?} is not part of {label}"
+                )));
+            }
+            let set_quota = |quota, replaces| {
+                Command::QuotaSet(QuotaSet {
+                    service: name.clone(),
+                    quota,
+                    replaces,
+                })
+            };
+            let present = view.access().quota(name).map(|quota| quota.written_index);
+            self.commands.push(set_quota(None, present));
+            quotas.push(set_quota(service.quota, None));
+            self.commands.push(Command::StrategySet {
+                service: name.clone(),
+                strategy: service.strategy.clone(),
+                options: service.options,
+            });
+            self.report.services.push(name.clone());
+        }
+        for (key, pin) in &domain.pins {
+            self.commands.push(Command::PinSet(PinSet {
+                pin: PinKey {
+                    sharing: sharing.clone(),
+                    key: *key,
+                },
+                bytes: Some(pin.bytes),
+                at_unix_ms: pin.at_unix_ms,
+            }));
+        }
+        self.commands.append(&mut quotas);
+        Ok(generation.saturating_add(1))
+    }
+
+    fn add_tokens(&mut self, view: &View, manifest: &Manifest) {
+        for (digest, token) in &manifest.tokens {
+            if view.access().token(digest).is_none() {
+                self.report.tokens += 1;
+                self.commands.push(Command::TokenSet(TokenSet {
+                    digest: *digest,
+                    name: token.name.clone(),
+                    scopes: token.scopes.clone(),
+                    expires_unix_ms: token.expires_unix_ms,
+                    replaces: None,
+                }));
+            }
+        }
+    }
+}
+
+fn applied(outcome: Outcome) -> Result<(), String> {
+    match outcome {
+        Outcome::Applied(_) => Ok(()),
+        Outcome::Refused(refusal) => Err(refusal.to_string()),
+        Outcome::Stale(_) => Err("two changes of the same metadata conflict".to_owned()),
+    }
+}
+
+/// The records of a stream.
+struct Reader {
+    chunks: Chunks,
+    verifier: Verifier,
+}
+
+impl Reader {
+    async fn read(&mut self) -> Result<Item, BackupError> {
+        loop {
+            if let Some(item) = self.verifier.next_item()? {
+                return Ok(item);
+            }
+            let chunk = self.chunks.next().await;
+            self.verifier
+                .push(&chunk.ok_or(BackupError::Damaged("it is truncated"))??);
+        }
+    }
+}
+
+impl ClusterHandle {
+    /// Replaces the data of the archive's services, or of one of them, with the archive's. The archive must have passed a
+    /// [`Verifier`]: damage is found here too, but only after the present data is gone.
+    ///
+    /// # Errors
+    /// [`BackupError::Incomplete`] once the cluster may have changed; any other before.
+    pub async fn restore(
+        &self,
+        chunks: Chunks,
+        service: Option<&str>,
+    ) -> Result<Restored, BackupError> {
+        let mut reader = Reader {
+            chunks,
+            verifier: Verifier::default(),
+        };
+        let Item::Manifest(manifest) = reader.read().await? else {
+            return Err(BackupError::Damaged("a record is out of place"));
+        };
+        let view = self.backup_view().await?;
+        let mut plan = Plan::new(&view, &manifest, service)?;
+        let domains = self.restore_metadata(&plan).await?;
+        let (mut batch, mut batch_bytes, mut batch_depth) = (Vec::new(), 0, None);
+        loop {
+            let item = reader.read().await.map_err(incomplete)?;
+            let (depth, bytes) = match &item {
+                Item::Entry(_, _, value) => (None, value.len()),
+                Item::Block(block, _, data) => (Some(block.depth), data.len()),
+                Item::Manifest(_) | Item::End => break,
+            };
+            // Parents are stored before their children.
+            if depth != batch_depth {
+                self.restore_batch(&domains, &mut batch, &mut plan.report)
+                    .await?;
+                (batch_bytes, batch_depth) = (0, depth);
+            }
+            batch.push(item);
+            batch_bytes += bytes;
+            if batch.len() >= BATCH_RECORDS_MAX || batch_bytes >= BATCH_BYTES {
+                self.restore_batch(&domains, &mut batch, &mut plan.report)
+                    .await?;
+                batch_bytes = 0;
+            }
+        }
+        self.restore_batch(&domains, &mut batch, &mut plan.report)
+            .await?;
+        Ok(plan.report)
+    }
+
+    /// Commits the plan, and waits until every member has dropped the old data, whose keys may be those of the new.
+    async fn restore_metadata(&self, plan: &Plan) -> Result<Vec<Option<Domain>>, BackupError> {
+        let here = &self.inner.directed;
+        for commands in plan.commands.chunks(PROPOSAL_COMMANDS_MAX) {
+            let outcomes = here
+                .consensus
+                .propose(commands.to_vec(), self.step_deadline());
+            let outcomes = outcomes.await.map_err(incomplete)?;
+            outcomes
+                .into_iter()
+                .try_for_each(applied)
+                .map_err(incomplete)?;
+        }
+        let mut domains = Vec::new();
+        for restored in &plan.domains {
+            let Some((sharing, generation)) = restored else {
+                domains.push(None);
+                continue;
+            };
+            let confirmed = self.confirmed(sharing, *generation, self.step_deadline());
+            confirmed.await.map_err(incomplete)?;
+            let view = here.consensus.view();
+            let tag = view
+                .services()
+                .keyring(sharing)
+                .map(|keyring| keyring.tag(*generation));
+            let domain = here
+                .domains
+                .load()
+                .of(sharing)
+                .filter(|domain| Some(domain.tag) == tag);
+            domains.push(Some(
+                domain.ok_or_else(|| incomplete(EntryError::DomainPurged))?,
+            ));
+        }
+        Ok(domains)
+    }
+
+    async fn restore_batch(
+        &self,
+        domains: &[Option<Domain>],
+        batch: &mut Vec<Item>,
+        report: &mut Restored,
+    ) -> Result<(), BackupError> {
+        let mut writes = Vec::with_capacity(batch.len());
+        for item in batch.drain(..) {
+            writes.push(self.restore_item(domains, item));
+        }
+        for written in join_all(writes).await {
+            match written? {
+                Written::Entry => report.entries += 1,
+                Written::Block => report.blocks += 1,
+                Written::Expired => report.expired += 1,
+                Written::Refused => report.refused_blocks += 1,
+                Written::Skipped => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn restore_item(
+        &self,
+        domains: &[Option<Domain>],
+        item: Item,
+    ) -> Result<Written, BackupError> {
+        let (index, expires_unix_ms) = match &item {
+            Item::Entry(entry, ..) => (entry.domain, entry.expires_unix_ms),
+            Item::Block(block, ..) => (block.domain, block.expires_unix_ms),
+            Item::Manifest(_) | Item::End => return Ok(Written::Skipped),
+        };
+        let Some(Some(domain)) = domains.get(index) else {
+            return Ok(Written::Skipped);
+        };
+        let ttl_ms = expires_unix_ms.map(|at| at.saturating_sub(self.clock().unix().0));
+        match item {
+            _ if ttl_ms == Some(0) => Ok(Written::Expired),
+            Item::Entry(entry, name, value) => {
+                self.restore_entry(domain, entry, (name, value), ttl_ms)
+                    .await
+            }
+            Item::Block(block, header, data) => {
+                self.restore_block(domain, block_put(&block, header, data, ttl_ms))
+                    .await
+            }
+            Item::Manifest(_) | Item::End => Ok(Written::Skipped),
+        }
+    }
+
+    async fn restore_entry(
+        &self,
+        domain: &Domain,
+        entry: EntryRecord,
+        (name, value): (Bytes, Bytes),
+        ttl_ms: Option<u64>,
+    ) -> Result<Written, BackupError> {
+        let mut key = Key::of(domain, &name);
+        if let Some(namespace) = key.domain.last_chunk_mut::<16>() {
+            *namespace = entry.namespace;
+        }
+        let class = if entry.is_kept {
+            EntryClass::Kept
+        } else {
+            EntryClass::Cached
+        };
+        let (entries, until) = (&self.inner.entries, self.clock().deadline(RETRY_FOR));
+        loop {
+            let write = entries.restore(key.clone(), &value, (class, ttl_ms), self.step_deadline());
+            let Err(error) = write.await else {
+                return Ok(Written::Entry);
+            };
+            let is_final = matches!(error, EntryError::Refused(_) | EntryError::DomainPurged);
+            if is_final || !self.may_retry(until).await {
+                return Err(incomplete(error));
+            }
+        }
+    }
+
+    async fn restore_block(&self, domain: &Domain, put: BlockPut) -> Result<Written, BackupError> {
+        let (blocks, until) = (&self.inner.blocks, self.clock().deadline(RETRY_FOR));
+        loop {
+            let write = blocks.put_with(domain, put.clone(), Ack::All, self.step_deadline());
+            let error = match write.await {
+                Ok(Stored::Copies(_) | Stored::Known) => return Ok(Written::Block),
+                Ok(Stored::NotAdmitted) | Err(PutError::Refused(_)) => return Ok(Written::Refused),
+                Err(PutError::Request(error)) => error,
+            };
+            if !self.may_retry(until).await {
+                return Err(incomplete(error));
+            }
+        }
+    }
+}
+
+fn block_put(
+    block: &BlockRecord,
+    header: BlockHeader,
+    payload: Bytes,
+    ttl_ms: Option<u64>,
+) -> BlockPut {
+    BlockPut {
+        address: BlockAddress {
+            key: BlockKey::from_bytes(block.key),
+            run: BlockKey::from_bytes(block.run),
+        },
+        // A block cannot be its own parent.
+        parent: block
+            .parent
+            .filter(|parent| *parent != block.key)
+            .map(BlockKey::from_bytes),
+        depth: block.depth.into(),
+        header,
+        payload,
+        pin: match block.pin {
+            PinKind::None => Pin::None,
+            PinKind::Soft => Pin::Soft,
+            PinKind::Hard => Pin::Hard,
+        },
+        ttl_ms,
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads the entries of owned slots for a backup, a page in each shard step.
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use ultrakv_actors::{Deadline, GuestWorld, RequestError};
+use ultrakv_cache::EntryBox;
+use ultrakv_cluster_protocol::replica::{CopyEntry, Key, Replica, Store as _};
+
+use super::{ExtensionMsg, ShardExtension};
+use crate::entry::EntryHost;
+use crate::entry::host::store::BoxStore;
+
+/// A page ends once it has this many bytes.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// A slot, and the last of its keys that was read.
+pub(crate) type SlotCursor = (u16, Option<Key>);
+
+/// Entries of some of the slots that were requested. The other slots must be requested again.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct SlotPage {
+    pub(crate) entries: Vec<CopyEntry>,
+    /// Slots that were read to their end.
+    pub(crate) finished: Vec<u16>,
+    /// A slot that was read in part.
+    pub(crate) unfinished: Option<SlotCursor>,
+}
+
+/// A request for a page.
+pub(in crate::entry::host) struct Export {
+    slots: Vec<SlotCursor>,
+    reply: oneshot::Sender<SlotPage>,
+}
+
+impl EntryHost {
+    /// Reads those of the slots that this node serves and that are in the same shard as the first.
+    pub(crate) async fn export(
+        &self,
+        mut slots: Vec<SlotCursor>,
+        deadline: Deadline,
+    ) -> Result<SlotPage, RequestError> {
+        let shared = &self.shared;
+        let shard = slots.first().and_then(|(slot, _)| shared.shard_of(*slot));
+        let port = shard.and_then(|shard| shared.ports.get(shard));
+        let port = port.ok_or(RequestError::Stopped)?;
+        slots.retain(|(slot, _)| shared.shard_of(*slot) == shard);
+        let (reply, page) = oneshot::channel();
+        let message = ExtensionMsg::Export(Export { slots, reply });
+        port.try_send(port.order()?, Box::new(message))?;
+        match tokio::time::timeout(shared.links.clock.remaining(deadline), page).await {
+            Ok(page) => page.map_err(|_| RequestError::Stopped),
+            Err(_) => Err(RequestError::Deadline),
+        }
+    }
+}
+
+impl ShardExtension {
+    pub(super) fn export(&mut self, export: Export, world: &mut GuestWorld<'_>) {
+        let (mut page, mut bytes) = (SlotPage::default(), 0);
+        for (slot, after) in export.slots {
+            self.hear_of(slot, world);
+            if !self.serves(slot) {
+                continue;
+            }
+            let mut store = BoxStore {
+                entries: &mut world.entries,
+                at: EntryBox(slot),
+                retired: &self.roll.retired,
+                promised_bytes: self.promised_bytes,
+            };
+            let read = store.page(after.as_ref(), PAGE_BYTES, world.now);
+            if read.is_last {
+                page.finished.push(slot);
+            } else {
+                page.unfinished = read
+                    .entries
+                    .last()
+                    .map(|last| (slot, Some(last.key.clone())));
+            }
+            bytes += read.entries.iter().map(CopyEntry::bytes).sum::<usize>();
+            page.entries.extend(read.entries);
+            if !read.is_last || bytes >= PAGE_BYTES {
+                break;
+            }
+        }
+        // As for any read, the tenure is checked afterwards.
+        if !self.shared.links.tenure.is_held() {
+            page = SlotPage::default();
+        }
+        let _ = export.reply.send(page);
+    }
+
+    /// Whether this shard owns the slot and has every acknowledged write of it. A replica that was never created has seen none.
+    fn serves(&self, slot: u16) -> bool {
+        let word = self.shared.words.get(slot);
+        word.is_some_and(|word| word.ownership.owner() == Some(self.me))
+            && self.replicas.get(&slot).is_none_or(Replica::is_open)
+    }
+}
