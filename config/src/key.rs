@@ -2,6 +2,7 @@
 //!
 //! Files, variables, flags, the schema, `config show` and the suggestions all use this table, so they accept the same keys.
 
+mod backup;
 mod cluster;
 mod documented;
 mod doors;
@@ -88,6 +89,7 @@ pub(crate) fn file_keys() -> impl Iterator<Item = &'static Key> {
         .chain(doors::KEYS)
         .chain(cluster::KEYS)
         .chain(persistence::KEYS)
+        .chain(backup::KEYS)
         .chain(documented::KEYS)
 }
 
@@ -98,6 +100,7 @@ pub(crate) fn settings() -> impl Iterator<Item = &'static Key> {
         .chain(doors::KEYS)
         .chain(cluster::KEYS)
         .chain(persistence::KEYS)
+        .chain(backup::KEYS)
         .filter(|key| matches!(key.meaning, Meaning::Setting { .. }))
 }
 

@@ -11,6 +11,7 @@ use crate::ports;
 use crate::problem::Problem;
 use crate::value::Rate;
 
+mod backup;
 mod cluster;
 mod doors;
 mod encoding;
@@ -19,6 +20,7 @@ mod outbound;
 mod persistence;
 mod service;
 
+pub use backup::BackupSettings;
 pub use cluster::ClusterSettings;
 pub use doors::{AuditSettings, AuthSettings, BinarySettings, DoorSettings, TlsSettings};
 pub use encoding::{BlockEncoding, ERROR_PPM_DEFAULT, EncodingSettings, Rung, ServiceStorage};
@@ -61,6 +63,8 @@ pub struct Settings {
     pub cache: CacheSettings,
     /// The disk tier.
     pub persistence: PersistenceSettings,
+    /// Backups.
+    pub backup: BackupSettings,
     /// Which model answers.
     pub model: ModelSettings,
     /// How requests are run.
@@ -370,6 +374,7 @@ impl Default for Settings {
             admin: DoorSettings::plain(ports::loopback(ports::ADMIN)),
             binary: BinarySettings::default(),
             persistence: PersistenceSettings::default(),
+            backup: BackupSettings::default(),
             cluster: ClusterSettings::default(),
             cache: CacheSettings::default(),
             model: ModelSettings::default(),

@@ -1,5 +1,6 @@
-//! The routes for operators: health, metrics, cluster operations, tokens, quotas, pins and cache tuning.
+//! The routes for operators: health, metrics, cluster operations, tokens, quotas, pins, backups and cache tuning.
 
+pub(crate) mod backups;
 pub(crate) mod cache;
 pub(crate) mod health;
 pub(crate) mod operate;

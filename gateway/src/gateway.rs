@@ -49,6 +49,8 @@ use ultrakv_gateway_kv::{BinaryProtocol, KvState};
 use ultrakv_model::Engine;
 
 use crate::admin::quotas;
+use crate::backup::operation::Backups;
+use crate::backup::schedule;
 use crate::certificates::Certificates;
 use crate::embedded::EmbeddedBackend;
 use crate::routes::Routes;
@@ -387,7 +389,10 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         catalogue,
         stats: stats.clone(),
     };
+    let backups = Backups::new(cluster.clone(), Arc::clone(&settings));
+    schedule::start(backups.clone(), draining.clone());
     let app = AppState {
+        backups,
         processor,
         tasks: tasks.clone(),
         cluster,

@@ -4,6 +4,7 @@
 //! `ultrakv-gateway-business`. All build on `ultrakv-gateway-core` (listeners, authentication, limits and errors).
 
 mod admin;
+pub mod backup;
 mod certificates;
 mod embedded;
 mod gateway;

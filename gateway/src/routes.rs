@@ -15,7 +15,7 @@ use ultrakv_gateway_core::openapi;
 use ultrakv_gateway_inference::api::{openai, process};
 use ultrakv_gateway_kv::KvState;
 
-use crate::admin::{cache, health, operate, pages, pins, policy, quotas, tokens, tune};
+use crate::admin::{backups, cache, health, operate, pages, pins, policy, quotas, tokens, tune};
 use crate::state::AppState;
 
 /// The state of each group of routes.
@@ -43,6 +43,7 @@ impl Routes {
                 .merge(pins::router())
                 .merge(tokens::router())
                 .merge(quotas::router())
+                .merge(backups::router())
                 .merge(webhook::admin::router().with_state(self.business.clone()))
         } else {
             openapi::described(listener)

@@ -15,6 +15,7 @@ use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_inference::stats::StatsSources;
 use ultrakv_model::Engine;
 
+use crate::backup::operation::Backups;
 use crate::certificates::Certificates;
 
 /// The state behind the admin, login and inference routes.
@@ -40,6 +41,7 @@ pub struct AppState {
     pub recorded: PrometheusHandle,
     pub(crate) access: Access,
     pub(crate) certificates: Certificates,
+    pub(crate) backups: Backups,
     pub(crate) desk: Desk,
     pub(crate) stats: StatsSources,
 }

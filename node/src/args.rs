@@ -1,5 +1,6 @@
 //! Command-line definitions. Settings are interpreted by `config`, and other options by their command.
 
+mod backup;
 mod cluster;
 mod lab;
 mod model;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use ultrakv_cluster::lane::tls::NODE_DAYS_DEFAULT;
 
+pub(crate) use backup::{BackupCommand, LocationArguments, TransferArguments};
 pub(crate) use cluster::{
     AdminArguments, ClusterCommand, JobArguments, JobOptions, NodeCommand, NodeDrainArguments,
     NodeJoinArguments, RebalanceArguments, Throttle,
@@ -106,6 +108,9 @@ pub(crate) enum Command {
     Budget(BudgetArguments),
     /// Show or change a service's eviction and encoding strategy.
     Strategy(StrategyArguments),
+    /// Create, list, verify, restore and prune backups.
+    #[command(subcommand)]
+    Backup(BackupCommand),
     /// Download models from the Hugging Face hub.
     #[command(subcommand)]
     Model(ModelCommand),

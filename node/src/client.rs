@@ -3,10 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use reqwest::{Certificate, Client, Identity, Method, RequestBuilder, Response, StatusCode};
+use reqwest::{
+    Body, Certificate, Client, Identity, Method, RequestBuilder, Response, StatusCode, Url,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ultrakv_config::text;
+use ultrakv_gateway::limits::BACKUP_TIME_MAX;
 
 use crate::args::TrustArguments;
 use crate::exit::{Failure, Status};
@@ -101,6 +104,61 @@ impl NodeClient {
                 .body(sent.to_string());
         }
         let response = self.send(request, &url).await?;
+        self.answer(response, url).await
+    }
+
+    /// Requests an archive, and returns the response whose body it is.
+    pub(crate) async fn download(
+        &self,
+        path: &str,
+        service: Option<&str>,
+    ) -> Result<Response, Failure> {
+        let (request, url) = self.transfer(path, service)?;
+        let response = self.send(request, &url).await?;
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(self.answer(response, url).await?.refusal())
+        }
+    }
+
+    /// Sends an archive of so many bytes; answers are as those of [`Self::get`].
+    pub(crate) async fn upload(
+        &self,
+        path: &str,
+        service: Option<&str>,
+        bytes: u64,
+        body: Body,
+    ) -> Result<Answer, Failure> {
+        let (request, url) = self.transfer(path, service)?;
+        let request = request
+            .header("content-type", "application/octet-stream")
+            .header("content-length", bytes)
+            .body(body);
+        let response = self.send(request, &url).await?;
+        self.answer(response, url).await
+    }
+
+    /// A request that may take as long as a backup, and its URL.
+    fn transfer(
+        &self,
+        path: &str,
+        service: Option<&str>,
+    ) -> Result<(RequestBuilder, String), Failure> {
+        let text = format!("{}{path}", self.base);
+        let mut url = Url::parse(&text)
+            .map_err(|_| Failure::new(Status::Usage, format!("{text}: is not an address")))?;
+        if let Some(service) = service {
+            url.query_pairs_mut().append_pair("service", service);
+        }
+        let mut request = self.http.post(url).timeout(BACKUP_TIME_MAX);
+        if let Some(token) = &self.token {
+            request = request.bearer_auth(token);
+        }
+        Ok((request, text))
+    }
+
+    async fn answer(&self, response: Response, url: String) -> Result<Answer, Failure> {
         let status = response.status();
         let text = self.body(response, &url).await?;
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
@@ -167,14 +225,20 @@ impl NodeClient {
 impl Answer {
     /// What was asked for, or why it was not granted.
     pub(crate) fn granted<T: DeserializeOwned>(self) -> Result<T, Failure> {
-        let Self { url, status, body } = self;
-        if status.is_success() {
-            return serde_json::from_value(body).map_err(|error| {
-                let message = format!("{url}: unexpected response: {error}");
-                Failure::new(Status::Failed, message)
-                    .hint("check that the node runs the same version as this program")
-            });
+        if !self.status.is_success() {
+            return Err(self.refusal());
         }
+        let Self { url, body, .. } = self;
+        serde_json::from_value(body).map_err(|error| {
+            let message = format!("{url}: unexpected response: {error}");
+            Failure::new(Status::Failed, message)
+                .hint("check that the node runs the same version as this program")
+        })
+    }
+
+    /// The failure that an unsuccessful answer stands for.
+    fn refusal(self) -> Failure {
+        let Self { status, body, .. } = self;
         let how = match status {
             StatusCode::BAD_REQUEST => Status::Usage,
             StatusCode::SERVICE_UNAVAILABLE => Status::Unhealthy,
@@ -185,10 +249,10 @@ impl Answer {
         let code = word("code").map_or_else(String::new, |code| format!("[{code}]"));
         let detail = word("detail").unwrap_or_else(|| format!("HTTP {status}"));
         let failure = Failure::new(how, format!("error{code}: {detail}"));
-        Err(match word("hint").filter(|hint| !hint.is_empty()) {
+        match word("hint").filter(|hint| !hint.is_empty()) {
             Some(hint) => failure.hint(hint),
             None => failure,
-        })
+        }
     }
 }
 
@@ -204,7 +268,7 @@ pub(crate) fn plain_client() -> Result<Client, Failure> {
 
 /// A client of doors that speak HTTPS.
 fn safe_client(trust: &TrustArguments) -> Result<Client, Failure> {
-    let mut client = Client::builder().no_proxy().https_only(true);
+    let mut client = Client::builder().http1_only().no_proxy().https_only(true);
     if let Some(path) = &trust.authorities {
         let authorities = Certificate::from_pem_bundle(read_text(path)?.as_bytes());
         let authorities = authorities.map_err(|error| no_pem(path, &error))?;

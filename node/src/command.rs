@@ -1,5 +1,6 @@
 //! Dispatches the subcommands, each of which has its own module.
 
+mod backup;
 mod certs;
 mod cluster;
 mod config;
@@ -39,6 +40,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Quota(command) => block_on(quota::run(command)),
         Command::Budget(arguments) => block_on(tune::budget(arguments)),
         Command::Strategy(arguments) => block_on(tune::strategy(arguments)),
+        Command::Backup(command) => block_on(backup::run(command)),
         Command::Model(command) => block_on(model::run(command)),
         Command::Lab(command) => lab::run(command),
     }

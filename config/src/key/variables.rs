@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Key, Meaning, alias, always, not_yet};
+use super::{Key, Meaning, alias, always, backup, not_yet};
 use crate::value::{Kind, Value};
 
 /// Documented names for keys of the table.
@@ -35,7 +35,6 @@ const NO_PROMETHEUS_PORT: &str = "metrics are served on the admin listener (admi
 const NO_UPLOAD: &str = "there are no file uploads; limits.body_bytes_max limits request bodies";
 const NO_COOKIES: &str = "cookies are not used; web pages send their token in a header";
 const NO_MAIL: &str = "no mail is sent";
-const NO_BACKUP: &str = "no backups are made; the cache can be recomputed";
 
 /// A documented secret of a feature that does not exist yet.
 const fn secret(path: &'static str, instead: &'static str) -> Key {
@@ -169,7 +168,30 @@ pub(super) const KEYS: &[Key] = &[
     not_yet("SMTP_USER", Kind::Text, NO_MAIL),
     secret("SMTP_PASSWORD", NO_MAIL),
     not_yet("EMAIL_FROM", Kind::Text, NO_MAIL),
-    not_yet("BACKUP_ENABLED", Kind::Flag, NO_BACKUP),
-    not_yet("BACKUP_INTERVAL_HOURS", COUNT, NO_BACKUP),
-    not_yet("BACKUP_RETENTION_DAYS", COUNT, NO_BACKUP),
+    alias(
+        "BACKUP_ENABLED",
+        Kind::Flag,
+        "backup.enabled",
+        "Alias of backup.enabled.",
+    ),
+    Key {
+        path: "BACKUP_INTERVAL_HOURS",
+        kind: COUNT,
+        doc: "backup.interval, in hours.",
+        meaning: Meaning::Alias {
+            of: "backup.interval",
+            convert: |value| backup::hours(value, 1),
+        },
+        secret: false,
+    },
+    Key {
+        path: "BACKUP_RETENTION_DAYS",
+        kind: COUNT,
+        doc: "backup.retention, in days.",
+        meaning: Meaning::Alias {
+            of: "backup.retention",
+            convert: |value| backup::hours(value, 24),
+        },
+        secret: false,
+    },
 ];

@@ -31,6 +31,9 @@ use crate::problem::Problem;
 /// The furthest next use that a hint may name: ten minutes.
 pub const NEXT_USE_MS_MAX: u32 = 600_000;
 
+/// The longest that a request to the backup routes may take.
+pub const BACKUP_TIME_MAX: Duration = Duration::from_hours(24);
+
 /// Bodies that a door holds in memory at the same time, in units of the largest body.
 const BODIES_IN_MEMORY: u64 = 16;
 
@@ -179,7 +182,10 @@ pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) ->
     };
     // Uploads are checked by their routes, which know the limit on blocks too.
     let is_upload = limits.door == Door::Http && is_upload(request.method(), request.uri().path());
+    // Archives are streamed to and from files, so neither their size nor the listener's timeout applies.
+    let is_backup = limits.door == Door::Admin && is_backup(request.method(), request.uri().path());
     if !is_upload
+        && !is_backup
         && declared_length(request.headers()).is_some_and(|length| length > limits.body_bytes_max)
     {
         discard(request.into_body());
@@ -195,7 +201,11 @@ pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) ->
     let within = limits.request_timeout;
     let (mut parts, body) = request.into_parts();
     let deadline = parts.extensions.get::<Deadline>().copied();
-    let deadline = deadline.unwrap_or_else(|| limits.clock.deadline(within));
+    let deadline = match deadline {
+        _ if is_backup => limits.clock.deadline(BACKUP_TIME_MAX),
+        Some(deadline) => deadline,
+        None => limits.clock.deadline(within),
+    };
     let deadline = deadline.min(limits.clock.deadline(wanted));
     let gate = BodyGate {
         bytes_max: if is_upload {
@@ -229,6 +239,11 @@ pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) ->
             _memory: gate,
         })
     })
+}
+
+/// Whether a request starts a backup operation.
+pub(crate) fn is_backup(method: &Method, path: &str) -> bool {
+    method == Method::POST && path.starts_with("/v1/backups")
 }
 
 /// Whether a request stores blocks.

@@ -109,6 +109,7 @@ struct HttpDocument;
         (name = "node", description = "The node's identity and current state."),
         (name = "policy", description = "Which blocks are evicted next, and why."),
         (name = "tokens", description = "Cluster-wide access tokens."),
+        (name = "backups", description = "Backup and restore of the cluster or of one service."),
         (name = "quotas", description = "Cluster-wide cache quotas per service."),
         (name = "cluster", description = "Members and slot layout; joining, draining, leaving, and the jobs that move slots."),
         (name = "documentation", description = "This document. `/docs` shows it as a page."),

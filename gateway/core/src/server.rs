@@ -32,7 +32,7 @@ use self::activity::IdleList;
 use self::connection::ConnectionPlan;
 use self::refuse::Refuser;
 
-pub use self::activity::InProgress;
+pub use self::activity::{InProgress, RequestTimer};
 pub use self::binary::{BinaryHandler, Client, Stream, Transport};
 pub(crate) use self::connection::Peer;
 pub use self::local::{LocalSocket, LocalSocketError};

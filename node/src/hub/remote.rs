@@ -44,6 +44,7 @@ impl<'a> Remote<'a> {
         let endpoint = endpoint.filter(|url| matches!(url.scheme(), "http" | "https"));
         let builder = || {
             Client::builder()
+                .http1_only()
                 .user_agent(concat!("ultrakv/", env!("CARGO_PKG_VERSION")))
                 .referer(false)
                 .connect_timeout(at.answer_within)

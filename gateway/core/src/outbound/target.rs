@@ -129,6 +129,7 @@ impl Target {
         };
         let reach = Arc::new(reach);
         let client = Client::builder()
+            .http1_only()
             .dns_resolver(Resolver { reach })
             // What the environment says about proxies would lead calls past the rule on addresses.
             .no_proxy()

@@ -3,6 +3,7 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use ultrakv_actors::{BudgetError, PutError, RequestError};
 use ultrakv_cache::PutRefusal;
+use ultrakv_cluster::backup::BackupError;
 use ultrakv_cluster::{
     AccessError, EntryError, EntryRefusal, OperateError, PinError, PurgeError, UnknownService,
 };
@@ -122,6 +123,25 @@ impl From<AccessError> for Problem {
             AccessError::Refused(_) => StatusCode::CONFLICT,
             AccessError::Unordered(_) => StatusCode::SERVICE_UNAVAILABLE,
             AccessError::Unconfirmed { .. } => StatusCode::GATEWAY_TIMEOUT,
+        };
+        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+    }
+}
+
+impl From<BackupError> for Problem {
+    fn from(error: BackupError) -> Self {
+        let status = match &error {
+            BackupError::Damaged(_) | BackupError::Newer(_) | BackupError::Interrupted(_) => {
+                StatusCode::BAD_REQUEST
+            }
+            BackupError::Unknown(_) | BackupError::NotFound => StatusCode::NOT_FOUND,
+            BackupError::Mismatch(_) | BackupError::Location(_) | BackupError::Running => {
+                StatusCode::CONFLICT
+            }
+            BackupError::Unavailable(_) | BackupError::Incomplete(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            BackupError::Storage(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::new(status, error.code(), error.to_string()).hint(error.hint())
     }

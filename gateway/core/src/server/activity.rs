@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::clock::{Clock, Deadline};
 
 /// The idle connections of a door, longest idle first.
 #[derive(Debug, Clone, Default)]
@@ -161,7 +162,35 @@ impl Drop for Activity {
     }
 }
 
+/// Lets the handler of a long request, whose caller is authenticated by then, decide when its connection times out.
+#[derive(Debug, Clone)]
+pub struct RequestTimer {
+    activity: Arc<Activity>,
+    id: u64,
+    clock: Clock,
+}
+
+impl RequestTimer {
+    /// Gives the request this much time from now, unless it has ended.
+    pub fn set(&self, within: Duration) {
+        let mut state = self.activity.state.lock();
+        if let Some(deadline) = state.in_progress.get_mut(&self.id) {
+            *deadline = self.clock.deadline(within);
+        }
+        drop(state);
+        self.activity.changed.notify_one();
+    }
+}
+
 impl InProgress {
+    pub(super) fn timer(&self, clock: Clock) -> RequestTimer {
+        RequestTimer {
+            activity: Arc::clone(&self.activity),
+            id: self.id,
+            clock,
+        }
+    }
+
     /// Moves the request's deadline to a later time.
     pub(super) fn extend(&self, deadline: Deadline) {
         self.activity

@@ -224,6 +224,11 @@ async fn answer(
     let mut request = request.map(Body::new);
     request.extensions_mut().insert(Peer(peer));
     request.extensions_mut().insert(deadline);
+    if crate::limits::is_backup(request.method(), request.uri().path()) {
+        request
+            .extensions_mut()
+            .insert(in_progress.timer(timeout.0.clone()));
+    }
     let response = router.oneshot(request).await?;
     let content_type = response.headers().get(header::CONTENT_TYPE);
     let is_stream =

@@ -72,6 +72,7 @@ impl Source {
             return Err(KeysError::Plain);
         }
         let mut client = reqwest::Client::builder()
+            .http1_only()
             .timeout(FETCH_WITHIN)
             .redirect(reqwest::redirect::Policy::none());
         if is_here {

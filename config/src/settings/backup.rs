@@ -1,0 +1,35 @@
+//! The settings of backups.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Scheduled backups, and where the node keeps archives.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupSettings {
+    /// Whether backups are made on a schedule.
+    pub enabled: bool,
+    /// A folder, or `s3://BUCKET/PREFIX`.
+    pub target: Option<String>,
+    /// The time between scheduled backups.
+    pub interval: Duration,
+    /// The age at which an archive is pruned.
+    pub retention: Duration,
+    /// How many of the newest archives are never pruned.
+    pub keep: u32,
+    /// The folder for the copy of an archive that is being restored, if one was named.
+    pub spool: Option<PathBuf>,
+}
+
+impl Default for BackupSettings {
+    fn default() -> Self {
+        Self {
+            enabled: false,
+            target: None,
+            interval: Duration::from_hours(6),
+            retention: Duration::from_hours(30 * 24),
+            keep: 3,
+            spool: None,
+        }
+    }
+}

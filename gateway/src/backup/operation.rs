@@ -1,0 +1,203 @@
+//! A node's backup operations. One runs at a time, which bounds their memory, and its progress can be read.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use serde::Serialize;
+use tokio::fs::File;
+use tokio::io::AsyncSeekExt as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use ultrakv_cluster::ClusterHandle;
+use ultrakv_config::Settings;
+use utoipa::ToSchema;
+
+use super::store::{copy, file_chunks};
+use super::{Archive, BackupError, Chunks, Location, Restored, Retention, Summary, verify};
+
+/// The progress of the running operation.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[schema(as = BackupProgress)]
+pub(crate) struct Progress {
+    /// `idle`, `preparing`, `exporting`, `verifying` or `restoring`.
+    phase: &'static str,
+    /// Bytes of the archive that this phase has handled.
+    done_bytes: u64,
+    /// Bytes of the archive: an estimate while exporting, and 0 if unknown.
+    total_bytes: u64,
+}
+
+impl Progress {
+    const fn new(phase: &'static str, total_bytes: u64) -> Self {
+        Self {
+            phase,
+            done_bytes: 0,
+            total_bytes,
+        }
+    }
+}
+
+/// The backups of a node; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Backups {
+    pub(super) cluster: ClusterHandle,
+    pub(super) settings: Arc<Settings>,
+    permit: Arc<Semaphore>,
+    progress: watch::Sender<Progress>,
+}
+
+/// The right to run an operation, until it is dropped.
+struct Running {
+    progress: watch::Sender<Progress>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.progress.send_replace(Progress::new("idle", 0));
+    }
+}
+
+impl Running {
+    /// Begins a phase whose progress is that of the stream. The operation lasts at least as long as the stream.
+    fn meter(self: &Arc<Self>, phase: &'static str, total_bytes: u64, chunks: Chunks) -> Chunks {
+        self.progress
+            .send_replace(Progress::new(phase, total_bytes));
+        let running = Arc::clone(self);
+        let metered = chunks.map_ok(move |chunk| {
+            let bytes = u64::try_from(chunk.len()).unwrap_or(0);
+            running
+                .progress
+                .send_modify(|progress| progress.done_bytes += bytes);
+            chunk
+        });
+        metered.boxed()
+    }
+}
+
+impl Backups {
+    pub(crate) fn new(cluster: ClusterHandle, settings: Arc<Settings>) -> Self {
+        Self {
+            cluster,
+            settings,
+            permit: Arc::new(Semaphore::new(1)),
+            progress: watch::Sender::new(Progress::new("idle", 0)),
+        }
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        *self.progress.borrow()
+    }
+
+    fn begin(&self) -> Result<Arc<Running>, BackupError> {
+        let permit = Arc::clone(&self.permit).try_acquire_owned();
+        let permit = permit.map_err(|_| BackupError::Running)?;
+        self.progress.send_replace(Progress::new("preparing", 0));
+        Ok(Arc::new(Running {
+            progress: self.progress.clone(),
+            _permit: permit,
+        }))
+    }
+
+    fn target(&self) -> Result<Location, BackupError> {
+        let target = self.settings.backup.target.as_deref();
+        Location::parse(
+            target.ok_or_else(|| BackupError::Location("backup.target is not set".to_owned()))?,
+        )
+    }
+
+    /// The archive of the cluster, or of one service.
+    pub(crate) async fn export(&self, service: Option<&str>) -> Result<Chunks, BackupError> {
+        let running = self.begin()?;
+        let (bytes, chunks) = self.cluster.export(service).await?;
+        Ok(running.meter("exporting", bytes, chunks))
+    }
+
+    /// Writes an archive to the target, and returns its name.
+    pub(crate) async fn create(
+        &self,
+        service: Option<&str>,
+    ) -> Result<(String, Summary), BackupError> {
+        let name = Archive::name_for(self.cluster.clock().unix(), service);
+        let location = self.target()?.join(&name);
+        let chunks = self.export(service).await?;
+        let summary = location.write(chunks).await?;
+        tracing::info!(%name, bytes = summary.bytes, "a backup was created");
+        Ok((name, summary))
+    }
+
+    /// The archives in the target.
+    pub(crate) async fn list(&self) -> Result<Vec<Archive>, BackupError> {
+        let target = self.target()?;
+        match target.list().await {
+            // The first backup creates the folder.
+            Err(BackupError::NotFound) => Ok(Vec::new()),
+            listed => listed,
+        }
+    }
+
+    /// Deletes the archives in the target that the settings do not retain.
+    pub(crate) async fn prune(&self) -> Result<Vec<Archive>, BackupError> {
+        let settings = &self.settings.backup;
+        let retention = Retention {
+            age: settings.retention,
+            newest: usize::try_from(settings.keep).unwrap_or(usize::MAX),
+        };
+        let target = self.target()?;
+        match target.prune(retention, self.cluster.clock().unix()).await {
+            Err(BackupError::NotFound) => Ok(Vec::new()),
+            pruned => pruned,
+        }
+    }
+
+    /// Opens an archive in the target.
+    pub(crate) async fn open(&self, name: &str) -> Result<(u64, Chunks), BackupError> {
+        let target = self.target()?;
+        let archive = Archive::parse(name, 0).ok_or(BackupError::NotFound)?;
+        let location = target.join(&archive.name);
+        location.read().await
+    }
+
+    pub(crate) async fn verify(&self, bytes: u64, chunks: Chunks) -> Result<Summary, BackupError> {
+        let chunks = self.begin()?.meter("verifying", bytes, chunks);
+        verify(chunks).await
+    }
+
+    /// Copies an archive to an unnamed file while verifying it, and restores from that copy, which nobody can change.
+    pub(crate) async fn restore(
+        &self,
+        bytes: u64,
+        chunks: Chunks,
+        service: Option<String>,
+    ) -> Result<Restored, BackupError> {
+        let running = self.begin()?;
+        let mut spool = File::from_std(tempfile::tempfile_in(self.spool_folder())?);
+        let mut chunks = running.meter("verifying", bytes, chunks);
+        let summary = copy(&mut chunks, &mut spool).await?;
+        spool.rewind().await?;
+        let chunks = running.meter("restoring", summary.bytes, file_chunks(spool));
+        let cluster = self.cluster.clone();
+        // In a task of its own, so that a caller that disconnects does not leave it half done.
+        let restore = tokio::spawn(async move {
+            let restored = cluster.restore(chunks, service.as_deref()).await;
+            match &restored {
+                Ok(report) => tracing::info!(?report, "a backup was restored"),
+                Err(error) => tracing::warn!(%error, "a restore failed"),
+            }
+            restored
+        });
+        restore
+            .await
+            .map_err(|error| BackupError::Incomplete(error.to_string()))?
+    }
+
+    fn spool_folder(&self) -> PathBuf {
+        let settings = &self.settings;
+        let folder = settings
+            .backup
+            .spool
+            .as_ref()
+            .or(settings.node.data.as_ref());
+        folder.cloned().unwrap_or_else(std::env::temp_dir)
+    }
+}

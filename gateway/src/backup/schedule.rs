@@ -1,0 +1,69 @@
+//! Scheduled backups. The Raft leader makes one when the newest in the target is older than the interval, so the schedule needs no
+//! state of its own and survives restarts and failovers.
+
+use std::time::Duration;
+
+use metrics::{counter, describe_counter};
+use tokio_util::sync::CancellationToken;
+
+use super::BackupError;
+use super::operation::Backups;
+
+/// Counter. Labels: `outcome`.
+const SCHEDULED: &str = "ultrakv_scheduled_backups_total";
+const CHECK_EVERY: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(600);
+
+/// Runs the schedule, if it is enabled, until the node stops.
+pub(crate) fn start(backups: Backups, stopping: CancellationToken) {
+    let settings = &backups.settings.backup;
+    if !settings.enabled {
+        return;
+    }
+    if settings.target.is_none() {
+        tracing::warn!("backup.enabled is set, but backup.target is not: no backups are made");
+        return;
+    }
+    describe_counter!(SCHEDULED, "Scheduled backups, by outcome");
+    for outcome in ["done", "failed"] {
+        counter!(SCHEDULED, "outcome" => outcome).increment(0);
+    }
+    tokio::spawn(async move {
+        tokio::select! {
+            () = stopping.cancelled() => {}
+            () = run(&backups) => {}
+        }
+    });
+}
+
+async fn run(backups: &Backups) {
+    let interval = backups.settings.backup.interval;
+    loop {
+        tokio::time::sleep(interval.min(CHECK_EVERY)).await;
+        if !backups.cluster.is_leader() {
+            continue;
+        }
+        match back_up_if_due(backups, interval).await {
+            Ok(()) | Err(BackupError::Running) => {}
+            Err(error) => {
+                counter!(SCHEDULED, "outcome" => "failed").increment(1);
+                tracing::error!(%error, code = error.code(), "a scheduled backup failed");
+                tokio::time::sleep(interval.min(RETRY_AFTER)).await;
+            }
+        }
+    }
+}
+
+async fn back_up_if_due(backups: &Backups, interval: Duration) -> Result<(), BackupError> {
+    let archives = backups.list().await?;
+    let now = backups.cluster.clock().unix();
+    let is_fresh = archives
+        .iter()
+        .any(|archive| archive.service.is_none() && archive.age(now) < interval);
+    if !is_fresh {
+        backups.create(None).await?;
+        counter!(SCHEDULED, "outcome" => "done").increment(1);
+        backups.prune().await?;
+    }
+    Ok(())
+}

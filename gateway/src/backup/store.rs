@@ -1,0 +1,392 @@
+//! Where archives are kept: files and folders, or objects and prefixes on S3.
+//!
+//! An archive is verified while it is written, and appears under its name only when it is complete.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, stream};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::path::Path as ObjectPath;
+use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, WriteMultipart};
+use serde::Serialize;
+use tokio::fs::{self, File};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use ultrakv_actors::UnixMs;
+
+use super::{BackupError, Chunks, Summary, Verifier, received};
+
+const PREFIX: &str = "ultrakv-";
+const SUFFIX: &str = ".ukvb";
+/// The length of a time such as `2026-01-31T23_59_59.999Z`.
+const TIME_BYTES: usize = 24;
+const READ_BYTES: usize = 1 << 20;
+/// S3 takes 10 000 parts, so an archive can have 312 GiB.
+const PART_BYTES: usize = 32 << 20;
+const PARTS_IN_FLIGHT: usize = 2;
+/// One of these must be set. Otherwise the client would probe for an instance metadata service that nobody named.
+const CREDENTIAL_VARIABLES: [&str; 5] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_METADATA_ENDPOINT",
+];
+
+/// An archive, or a folder of archives.
+#[derive(Clone)]
+pub struct Location(Backend);
+
+#[derive(Clone)]
+enum Backend {
+    Local(PathBuf),
+    S3(Arc<AmazonS3>, ObjectPath),
+}
+
+/// An archive in a folder, as its name describes it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Archive {
+    /// Its name in the folder.
+    pub name: String,
+    /// When it was begun.
+    pub created_unix_ms: u64,
+    /// Its service; none if it is of the whole cluster.
+    pub service: Option<String>,
+    /// Its size.
+    pub bytes: u64,
+}
+
+/// Which archives pruning keeps.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// All that are younger than this.
+    pub age: Duration,
+    /// So many of the newest of the whole cluster, and of each service.
+    pub newest: usize,
+}
+
+impl Archive {
+    /// The name that an archive gets in a folder.
+    #[must_use]
+    pub fn name_for(now: UnixMs, service: Option<&str>) -> String {
+        let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(now.0));
+        let service = service.map_or_else(String::new, |service| format!("-{service}"));
+        let name = format!("{PREFIX}{time}{service}{SUFFIX}");
+        name.replace(|letter: char| !is_plain(letter), "_")
+    }
+
+    /// The archive that a name describes, if it is one of [`Archive::name_for`].
+    pub(crate) fn parse(name: &str, bytes: u64) -> Option<Self> {
+        let middle = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
+        let (time, rest) = middle.split_at_checked(TIME_BYTES)?;
+        let service = rest.strip_prefix('-');
+        if !name.chars().all(is_plain) || service.is_none() && !rest.is_empty() {
+            return None;
+        }
+        let time = humantime::parse_rfc3339(&time.replace('_', ":")).ok()?;
+        Some(Self {
+            name: name.to_owned(),
+            created_unix_ms: time
+                .duration_since(UNIX_EPOCH)
+                .ok()?
+                .as_millis()
+                .try_into()
+                .ok()?,
+            service: service.map(str::to_owned),
+            bytes,
+        })
+    }
+
+    pub(crate) fn age(&self, now: UnixMs) -> Duration {
+        Duration::from_millis(now.0.saturating_sub(self.created_unix_ms))
+    }
+}
+
+fn is_plain(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || "._-".contains(letter)
+}
+
+fn s3_error(error: object_store::Error) -> BackupError {
+    match error {
+        object_store::Error::NotFound { .. } => BackupError::NotFound,
+        error => BackupError::Storage(error.to_string()),
+    }
+}
+
+fn read_error(error: io::Error) -> BackupError {
+    match error.kind() {
+        io::ErrorKind::NotFound => BackupError::NotFound,
+        _ => error.into(),
+    }
+}
+
+impl Location {
+    /// Reads a path or `s3://BUCKET/KEY`. S3 is configured by the `AWS_*` environment variables.
+    ///
+    /// # Errors
+    /// If it is neither, or S3 is not configured.
+    pub fn parse(text: &str) -> Result<Self, BackupError> {
+        let Some(address) = text.strip_prefix("s3://") else {
+            if text.is_empty() || text.contains("://") {
+                return Err(BackupError::Location(
+                    "it is neither a path nor an s3:// URL".to_owned(),
+                ));
+            }
+            return Ok(Self(Backend::Local(text.into())));
+        };
+        let (bucket, key) = address.split_once('/').unwrap_or((address, ""));
+        if bucket.is_empty() || !bucket.chars().all(is_plain) {
+            return Err(BackupError::Location(
+                "the bucket's name is invalid".to_owned(),
+            ));
+        }
+        if !CREDENTIAL_VARIABLES
+            .iter()
+            .any(|name| std::env::var_os(name).is_some())
+        {
+            let reason =
+                "S3 needs credentials, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            return Err(BackupError::Location(reason.to_owned()));
+        }
+        let key =
+            ObjectPath::parse(key).map_err(|error| BackupError::Location(error.to_string()))?;
+        // The default of 30 s covers a whole download.
+        let store = AmazonS3Builder::from_env()
+            .with_bucket_name(bucket)
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "24h")
+            .with_config(
+                AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout),
+                "2m",
+            )
+            .build();
+        let store = store.map_err(|error| BackupError::Location(error.to_string()))?;
+        Ok(Self(Backend::S3(Arc::new(store), key)))
+    }
+
+    /// The archive with this name in this folder.
+    #[must_use]
+    pub fn join(&self, name: &str) -> Self {
+        Self(match &self.0 {
+            Backend::Local(folder) => Backend::Local(folder.join(name)),
+            Backend::S3(store, prefix) => Backend::S3(Arc::clone(store), prefix.clone().join(name)),
+        })
+    }
+
+    /// The archives in this folder, oldest first. Files with other names are ignored.
+    ///
+    /// # Errors
+    /// If the folder cannot be read.
+    pub async fn list(&self) -> Result<Vec<Archive>, BackupError> {
+        let mut archives = Vec::new();
+        match &self.0 {
+            Backend::Local(folder) => {
+                let mut files = fs::read_dir(folder).await.map_err(read_error)?;
+                while let Some(file) = files.next_entry().await? {
+                    // A file may be removed meanwhile.
+                    if let Ok(metadata) = file.metadata().await {
+                        archives.extend(Archive::parse(
+                            &file.file_name().to_string_lossy(),
+                            metadata.len(),
+                        ));
+                    }
+                }
+            }
+            Backend::S3(store, prefix) => {
+                let listed = store
+                    .list_with_delimiter(Some(prefix))
+                    .await
+                    .map_err(s3_error)?;
+                for object in listed.objects {
+                    archives.extend(Archive::parse(
+                        object.location.filename().unwrap_or_default(),
+                        object.size,
+                    ));
+                }
+            }
+        }
+        archives.sort_by_key(|archive| archive.created_unix_ms);
+        Ok(archives)
+    }
+
+    /// Deletes the archives in this folder that are not retained, and returns them.
+    ///
+    /// # Errors
+    /// If the folder cannot be read, or an archive cannot be deleted.
+    pub async fn prune(
+        &self,
+        retention: Retention,
+        now: UnixMs,
+    ) -> Result<Vec<Archive>, BackupError> {
+        let expired = expired(&self.list().await?, retention, now);
+        for archive in &expired {
+            match self.join(&archive.name).0 {
+                Backend::Local(path) => fs::remove_file(path).await?,
+                Backend::S3(store, key) => store.delete(&key).await.map_err(s3_error)?,
+            }
+        }
+        Ok(expired)
+    }
+
+    /// The size and the bytes of this archive.
+    ///
+    /// # Errors
+    /// If it cannot be opened.
+    pub async fn read(&self) -> Result<(u64, Chunks), BackupError> {
+        match &self.0 {
+            Backend::Local(path) => {
+                let file = File::open(path).await.map_err(read_error)?;
+                let metadata = file.metadata().await?;
+                if metadata.is_dir() {
+                    return Err(BackupError::Location(
+                        "it is a folder, not an archive".to_owned(),
+                    ));
+                }
+                Ok((metadata.len(), file_chunks(file)))
+            }
+            Backend::S3(store, key) => {
+                let object = store.get(key).await.map_err(s3_error)?;
+                let bytes = object.meta.size;
+                Ok((bytes, received(object.into_stream())))
+            }
+        }
+    }
+
+    /// Writes this archive, replacing any other of its name. A file gets mode 600, and missing folders mode 700.
+    ///
+    /// # Errors
+    /// If the bytes are not an intact archive, or cannot be stored. Nothing is replaced then.
+    pub async fn write(&self, mut chunks: Chunks) -> Result<Summary, BackupError> {
+        match &self.0 {
+            Backend::Local(path) => write_file(path, &mut chunks).await,
+            Backend::S3(store, key) => {
+                let upload = store.put_multipart(key).await.map_err(s3_error)?;
+                let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
+                let uploaded = upload_parts(&mut chunks, &mut upload).await;
+                if uploaded.is_ok() {
+                    upload.finish().await.map_err(s3_error)?;
+                } else if let Err(error) = upload.abort().await {
+                    tracing::warn!(%error, "failed to abort the upload of a backup");
+                }
+                uploaded
+            }
+        }
+    }
+}
+
+/// Those of the archives, which are ordered by age, that are not retained.
+fn expired(archives: &[Archive], retention: Retention, now: UnixMs) -> Vec<Archive> {
+    let mut newer = std::collections::BTreeMap::new();
+    let mut expired = Vec::new();
+    for archive in archives.iter().rev() {
+        let count = newer.entry(&archive.service).or_insert(0_usize);
+        if *count >= retention.newest && archive.age(now) >= retention.age {
+            expired.push(archive.clone());
+        }
+        *count += 1;
+    }
+    expired
+}
+
+async fn upload_parts(
+    chunks: &mut Chunks,
+    upload: &mut WriteMultipart,
+) -> Result<Summary, BackupError> {
+    let mut verifier = Verifier::default();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk?;
+        verifier.update(&chunk)?;
+        upload
+            .wait_for_capacity(PARTS_IN_FLIGHT)
+            .await
+            .map_err(s3_error)?;
+        upload.write(&chunk);
+    }
+    verifier.finish()
+}
+
+async fn write_file(path: &Path, chunks: &mut Chunks) -> Result<Summary, BackupError> {
+    let folder = path
+        .parent()
+        .filter(|folder| !folder.as_os_str().is_empty());
+    let folder = folder.unwrap_or_else(|| Path::new("."));
+    let mut builder = fs::DirBuilder::new();
+    builder.recursive(true).mode(0o700);
+    builder.create(folder).await?;
+    // It has mode 600, and is removed when it is dropped.
+    let partial = tempfile::NamedTempFile::with_prefix_in(".ultrakv-partial-", folder);
+    let (file, partial) = partial
+        .map_err(|error| io::Error::from(error.kind()))?
+        .into_parts();
+    let mut file = File::from_std(file);
+    let summary = copy(chunks, &mut file).await?;
+    file.sync_all().await?;
+    partial.persist(path).map_err(|error| error.error)?;
+    File::open(folder).await?.sync_all().await?;
+    Ok(summary)
+}
+
+/// Verifies an archive while it copies it to a file.
+pub(super) async fn copy(chunks: &mut Chunks, file: &mut File) -> Result<Summary, BackupError> {
+    let mut verifier = Verifier::default();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk?;
+        verifier.update(&chunk)?;
+        file.write_all(&chunk).await?;
+    }
+    file.flush().await?;
+    verifier.finish()
+}
+
+/// The bytes of a file from its position on.
+pub(super) fn file_chunks(file: File) -> Chunks {
+    stream::try_unfold(file, read_chunk).boxed()
+}
+
+async fn read_chunk(mut file: File) -> Result<Option<(Bytes, File)>, BackupError> {
+    let mut chunk = BytesMut::with_capacity(READ_BYTES);
+    let length = file.read_buf(&mut chunk).await?;
+    Ok((length > 0).then(|| (chunk.freeze(), file)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn archive(ms: u64, service: Option<&str>) -> Archive {
+        Archive::parse(&Archive::name_for(UnixMs(ms), service), 1).unwrap()
+    }
+
+    #[test]
+    fn a_name_holds_the_time_and_the_service_and_no_path() {
+        let named = archive(61_001, Some("a/b"));
+        assert_eq!(named.name, "ultrakv-1970-01-01T00_01_01.001Z-a_b.ukvb");
+        assert_eq!(
+            (named.created_unix_ms, named.service.as_deref()),
+            (61_001, Some("a_b"))
+        );
+        assert_eq!(Archive::parse(&named.name.replace("a_b", "/../b"), 1), None);
+        assert_eq!(Archive::parse("ultrakv-mine.ukvb", 1), None);
+    }
+
+    #[test]
+    fn pruning_keeps_young_archives_and_the_newest_of_each_kind() {
+        let archives = [
+            archive(1, Some("a")),
+            archive(2, None),
+            archive(95, None),
+            archive(96, None),
+        ];
+        let retention = Retention {
+            age: Duration::from_millis(10),
+            newest: 1,
+        };
+        assert_eq!(
+            expired(&archives, retention, UnixMs(100)),
+            [archive(2, None)]
+        );
+    }
+}
