@@ -6,17 +6,18 @@ import asyncio
 import http.client
 import json
 import os
+import pathlib
 import ssl
 import urllib.error
 import urllib.parse
 import urllib.request
 import warnings as _warnings
 from collections.abc import Mapping, Sequence
-from typing import Any, NoReturn, TypedDict
+from typing import Any, TypedDict
 
-from . import _settings
+from . import _backup, _settings
 from .config import KVCacheConfig
-from .errors import EngineError, EngineUnreachableError, NotBuiltError
+from .errors import EngineError, EngineUnreachableError
 
 _API = "/api/v1/kv-cache"
 _ANSWER_BYTES_MAX = 64 << 20
@@ -90,8 +91,9 @@ class UltraAdaptiveKVCacheEngine:
         service: For which service the requests are; the token's own without it, or ``default``.
         timeout: Seconds that the node may be silent.
         context: Whom to believe at an ``https://`` door; this machine's authorities without it.
-        admin_url: The node's admin listener. If given, ``config`` is applied at once as far as a running node allows: the budget
-            to this node until it restarts, and the strategy with its options to the service on every node, permanently.
+        admin_url: The node's admin listener, which :meth:`persist` and :meth:`load` need. With it, a ``config``
+            is applied at once as far as a running node allows: the budget to this node
+            until it restarts, and the strategy with its options to the service on every node, permanently.
         admin_token: The token for ``admin_url``.
 
     Raises:
@@ -126,9 +128,13 @@ class UltraAdaptiveKVCacheEngine:
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context), _StayHere())
         self._is_compared = config is None
-        self._is_applied = admin_url is not None
+        self._is_applied = admin_url is not None and config is not None
+        self._backups = None
         if admin_url is not None:
             admin = UltraAdaptiveKVCacheEngine(url=admin_url, token=admin_token, timeout=timeout, context=context)
+            self._backups = _backup.Backups(
+                admin.url, admin._headers, service, admin._opener, timeout, lambda refusal: _problem(refusal, _parsed(refusal)))
+        if self._is_applied:
             actual = _settings.in_effect(self.get_stats())
             _settings.apply(self.config.settings(), actual, lambda path, body: admin._ask("PUT", path, body))
 
@@ -225,21 +231,30 @@ class UltraAdaptiveKVCacheEngine:
             "total_warnings": len(warnings),
         }
 
-    def persist(self, path: str | os.PathLike[str]) -> NoReturn:
-        """Would write the cache to a file.
+    def persist(self, path: str | os.PathLike[str]) -> None:
+        """Writes a backup to a file on this machine: of ``service`` if the engine has one, and else of the whole cluster.
+
+        The file holds secrets, and only its owner can read it.
 
         Raises:
-            NotBuiltError: Always, for now. Nothing is written.
+            EngineError: When the node refuses; ``admin_url_missing`` without ``admin_url``.
+            EngineUnreachableError: When the backup did not arrive completely. An existing file is then left as it was.
+            OSError: When the file cannot be written.
         """
-        self._not_built(f"nothing was written to {os.fspath(path)}")
+        self._need_backups().save(pathlib.Path(path))
 
-    def load(self, path: str | os.PathLike[str]) -> NoReturn:
-        """Would read what :meth:`persist` wrote.
+    def load(self, path: str | os.PathLike[str]) -> dict[str, Any]:
+        """Replaces what ``service``, or else every service in the file, has cached with what :meth:`persist` wrote.
+
+        Returns:
+            The ``services``, and the numbers of ``tokens``, ``entries``, ``blocks``, ``expired`` records and ``refused_blocks``.
 
         Raises:
-            NotBuiltError: Always, for now. Nothing is read.
+            EngineError: When the node refuses, such as with ``backup_damaged``; ``admin_url_missing`` without ``admin_url``.
+            EngineUnreachableError: When no answer came.
+            OSError: When the file cannot be opened.
         """
-        self._not_built(f"nothing was read from {os.fspath(path)}")
+        return self._need_backups().restore(pathlib.Path(path))
 
     def _configured(self, request: Mapping[str, Any]) -> dict[str, Any]:
         return dict(request) if self.config.enabled else _settings.uncached(request)
@@ -261,12 +276,12 @@ class UltraAdaptiveKVCacheEngine:
         for message in messages:
             _warnings.warn(message, stacklevel=3)
 
-    @staticmethod
-    def _not_built(what: str) -> NoReturn:
-        raise NotBuiltError(
-            "not_built", f"backups are not built yet; {what}",
-            "with persistence.enabled, a node keeps its blocks across restarts; with three nodes, entries survive the loss of "
-            "any one, but cached blocks do only if cluster.block_copies is 2 or more (the default is 1)")
+    def _need_backups(self) -> _backup.Backups:
+        if self._backups is None:
+            raise EngineError(
+                "admin_url_missing", "backups need the node's admin listener",
+                'create the engine with admin_url, such as "http://127.0.0.1:7801", and with admin_token if the node has tokens')
+        return self._backups
 
     def _ask(self, method: str, path: str, body: object = None, *, unwell: int | None = None) -> Any:
         """The parsed answer; of failures only that with the status ``unwell``."""

@@ -13,7 +13,7 @@ import tempfile
 import threading
 
 from ultra_adaptive_kv_cache_engine import (
-    CacheStrategy, EngineError, EngineUnreachableError, KVCacheConfig, NotBuiltError, UltraAdaptiveKVCacheEngine)
+    CacheStrategy, EngineError, EngineUnreachableError, KVCacheConfig, UltraAdaptiveKVCacheEngine)
 
 url, token, ultrakv = sys.argv[1:]
 checks = 0
@@ -66,8 +66,8 @@ check("a refusal names the field", (error.code, error.status, error.param) == ("
 check("and has the documented code, and the request's name", error.documented_code == "A002" and error.request_id)
 stranger = UltraAdaptiveKVCacheEngine(url=url)
 check("a token is asked for", refused(EngineError, stranger.get_stats).code == "token_missing")
-check("saving is not built", refused(NotBuiltError, lambda: engine.persist("x")).code == "not_built")
-check("nor is loading", refused(NotBuiltError, lambda: engine.load("x")).code == "not_built")
+check("saving needs admin_url", refused(EngineError, lambda: engine.persist("x")).code == "admin_url_missing")
+check("so does loading", refused(EngineError, lambda: engine.load("x")).code == "admin_url_missing")
 check("a service is cleared", engine.clear_cache()["service"] == "default")
 
 listener = socket.create_server(("127.0.0.1", 0))

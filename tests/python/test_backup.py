@@ -1,0 +1,141 @@
+"""Backup and restore through the CLI, the admin routes, the schedule and Python."""
+
+import contextlib
+import http.client
+import json
+import stat
+import time
+
+import clientlib
+import disklib
+import nodes
+import pytest
+from backuplib import backup, equal, fill, run
+from clientlib import MIB, chain, payload, wait_until
+from disklib import Api
+from ultra_adaptive_kv_cache_engine import EngineError, UltraAdaptiveKVCacheEngine
+
+SERVICES = {"services": {"other": {}}}
+
+
+@pytest.fixture
+def start(binary):
+    with contextlib.ExitStack() as stack:
+        yield lambda **sections: stack.enter_context(clientlib.start_node(binary, SERVICES | sections))
+
+
+def admin(node, method, path, body=None):
+    connection = http.client.HTTPConnection(node.admin, timeout=120)
+    connection.request(method, path, body and json.dumps(body), {"content-type": "application/json"})
+    response = connection.getresponse()
+    return response.status, json.loads(response.read())
+
+
+def test_a_fresh_node_gets_data_and_metadata(binary, start, connect, tmp_path):
+    source, target, path = start(), start(), tmp_path / "all.ukvb"
+    names, keys = fill(source, 40), chain(40)
+    blocks = [payload(key, 2 * MIB if key == keys[0] else 100) for key in keys]
+    assert connect(source).namespace("m").store(keys, blocks) == 40
+    assert admin(source, "PUT", "/v1/pins", {"keys": names[:1]})[0] == 200
+    assert admin(source, "PUT", "/v1/quotas/other", {"bytes_max": 12_345_678})[0] == 200
+    assert admin(source, "POST", "/v1/tokens", {"name": "ci", "scopes": ["other:read"]})[0] < 300
+    created = backup(binary, "create", path, node=source)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert backup(binary, "verify", path) == created
+
+    restored = backup(binary, "restore", path, node=target)["restored"]
+    assert (restored["blocks"], restored["entries"], restored["tokens"]) == (80, 40, 1)
+    assert equal(target, names) == (40, 40)
+    buffers = [bytearray(len(block)) for block in blocks]
+    assert connect(target).namespace("m").load(keys, buffers) == 40 and buffers == blocks
+    assert admin(target, "GET", "/v1/pins") == admin(source, "GET", "/v1/pins")
+    assert 12_345_678 in [service["bytes_max"] for service in admin(target, "GET", "/v1/quotas")[1]["services"]]
+
+
+def test_a_restore_replaces_one_service_and_time_in_the_archive_counts(binary, start, tmp_path):
+    node, path = start(), tmp_path / "all.ukvb"
+    names, others, api = fill(node, 3), fill(node, 3, "other"), Api(node)
+    api.call("PUT", "/v1/kv/entries/brief?ttl_ms=1500", b"1")
+    backup(binary, "create", path, node=node)
+    expired = time.time() + 1.5
+    api.call("DELETE", f"/v1/kv/entries/{names[0]}")
+    for service in ("default", "other"):
+        Api(node, service).store(["later"])
+    wait_until(lambda: time.time() > expired, "the TTL to pass")
+    assert backup(binary, "restore", path, "--service", "default", node=node)["restored"]["entries"] == 3
+    assert equal(node, names) == equal(node, others, "other") == (3, 3)
+    assert (len(api.read(["later"])), len(Api(node, "other").read(["later"]))) == (0, 1)
+    assert api.call("POST", "/api/v1/kv-cache/clear")[0] == 200
+    assert equal(node, names) == (0, 0)
+
+
+def test_a_bad_archive_changes_nothing(binary, start, own_node, tmp_path):
+    path, source = tmp_path / "all.ukvb", start()
+    fill(source, 20)
+    backup(binary, "create", path, node=source)
+    good = path.read_bytes()
+    Api(own_node).store(["kept"])
+    assert "backup_mismatch" in run(binary, "restore", path, node=own_node).stderr
+    for bad in (b"", good[:-1], good + b"x", good[:-100] + bytes([good[-100] ^ 1]) + good[-99:], b"x" * (8 * MIB)):
+        path.write_bytes(bad)
+        assert "backup_damaged" in run(binary, "verify", path).stderr
+        assert "backup_damaged" in run(binary, "restore", path, "--service", "default", node=own_node).stderr
+    assert list(Api(own_node).read(["kept"])) == ["kept"]
+
+
+def test_blocks_on_disk_are_included_and_restored_keys_outlast_a_restart(binary, start, tmp_path):
+    source, target = (disklib.loaded(start(**disklib.settings(2 * MIB, 64 * MIB, tmp_path / name))) for name in "ab")
+    names = fill(source, 20)
+    disklib.restart(source)
+    assert backup(binary, "create", tmp_path / "disk.ukvb", node=source)["contents"]["blocks"] == 20
+    backup(binary, "restore", tmp_path / "disk.ukvb", node=target)
+    disklib.restart(target)
+    assert equal(target, names)[0] == 20
+
+
+def test_the_target_is_managed_through_the_admin_routes(binary, start, tmp_path):
+    node = start(backup={"target": str(tmp_path / "backups")})
+    names = fill(node, 2)
+    first, second = (admin(node, "POST", "/v1/backups")[1]["name"] for _ in range(2))
+    assert admin(node, "GET", "/v1/backups")[1] == backup(binary, "list", tmp_path / "backups")
+    assert admin(node, "POST", f"/v1/backups/{first}/verify")[1]["contents"]["blocks"] == 2
+    assert admin(node, "POST", f"/v1/backups/{first}/restore")[0] == 200 and equal(node, names) == (2, 2)
+    assert admin(node, "POST", "/v1/backups/..%2Fx/verify")[1]["code"] == "backup_not_found"
+    assert admin(node, "POST", "/v1/backups/prune") == (200, {"archives": []})
+    backup(binary, "prune", tmp_path / "backups", "--older-than", "0s", "--keep", "1")
+    assert [path.name for path in (tmp_path / "backups").iterdir()] == [second]
+
+
+def test_the_schedule_creates_and_prunes(start, tmp_path):
+    old = tmp_path / "ultrakv-2020-01-01T00_00_00.000Z.ukvb"
+    old.touch()
+    start(backup={"enabled": True, "target": str(tmp_path), "interval": "1s", "keep": 1})
+    wait_until(lambda: not old.exists(), "the old archive to be pruned")
+    assert list(tmp_path.glob("*.ukvb"))
+
+
+def test_python_persists_and_loads(own_node, tmp_path):
+    names, path = fill(own_node, 2), tmp_path / "cache.pt"
+    engine = UltraAdaptiveKVCacheEngine(url=clientlib.url(own_node), admin_url=f"http://{own_node.admin}")
+    engine.persist(path)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    engine.clear_cache()
+    assert engine.load(path)["blocks"] == 2 and equal(own_node, names) == (2, 2)
+    path.write_bytes(b"x")
+    with pytest.raises(EngineError, match="backup_damaged"):
+        engine.load(path)
+
+
+def test_a_cluster_is_read_and_written_whole_or_not_at_all(binary, own_node, tmp_path):
+    path = tmp_path / "cluster.ukvb"
+    with nodes.Cluster(binary, 3, {"cluster": clientlib.PATIENT_CLUSTER}) as cluster:
+        first, second, third = cluster.nodes
+        names = fill(first, 60)
+        backup(binary, "create", path, node=second)
+        backup(binary, "restore", path, node=own_node)
+        assert equal(own_node, names) == (60, 60)
+        backup(binary, "restore", path, node=third)
+        wait_until(lambda: equal(first, names) == (60, 60), "the directory to list the restored blocks")
+        clientlib.kill(third)
+        assert "backup_unavailable" in run(binary, "create", tmp_path / "partial.ukvb", node=first).stderr
+    assert list(tmp_path.iterdir()) == [path]
