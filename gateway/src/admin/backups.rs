@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::Params;
 use ultrakv_gateway_core::limits::BACKUP_TIME_MAX;
-use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gateway_core::problem::{Problem, ProblemBody};
 use ultrakv_gateway_core::server::RequestTimer;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -76,7 +76,13 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<Progress
 /// Streams a backup to the caller. It holds secrets. If a member fails meanwhile, the response is aborted.
 #[utoipa::path(post, path = "/v1/backups/export", tag = "backups",
     params(("service" = Option<String>, Query, description = "Back up only this service.")),
-    responses((status = 200, description = "The archive.", content_type = "application/octet-stream", body = Vec<u8>)))]
+    responses(
+        (status = 200, description = "The archive.", content_type = "application/octet-stream", body = Vec<u8>),
+        (status = 404, description = "There is no such service.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+        (status = 409, description = "Another operation is running.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+    ))]
 async fn export(
     State(state): State<AppState>,
     _caller: Caller,
@@ -100,7 +106,11 @@ async fn export(
 #[utoipa::path(post, path = "/v1/backups/import", tag = "backups",
     params(("service" = Option<String>, Query, description = "Restore only this service.")),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The archive."),
-    responses((status = 200, description = "What was restored.", body = RestoreAnswer)))]
+    responses(
+        (status = 200, description = "What was restored.", body = RestoreAnswer),
+        (status = 409, description = "Another operation is running, or the archive does not fit this cluster.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+    ))]
 async fn import(
     State(state): State<AppState>,
     _caller: Caller,
@@ -131,7 +141,11 @@ async fn import(
 
 /// Lists the archives in `backup.target`, oldest first.
 #[utoipa::path(get, path = "/v1/backups", tag = "backups",
-    responses((status = 200, description = "The archives.", body = BackupList)))]
+    responses(
+        (status = 200, description = "The archives.", body = BackupList),
+        (status = 409, description = "The target is unusable.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+    ))]
 async fn list(State(state): State<AppState>, _caller: Caller) -> Result<Json<BackupList>, Problem> {
     let archives = state.backups.list().await?;
     Ok(Json(BackupList { archives }))
@@ -140,7 +154,13 @@ async fn list(State(state): State<AppState>, _caller: Caller) -> Result<Json<Bac
 /// Writes a backup to `backup.target`.
 #[utoipa::path(post, path = "/v1/backups", tag = "backups",
     params(("service" = Option<String>, Query, description = "Back up only this service.")),
-    responses((status = 200, description = "The new archive.", body = BackupAnswer)))]
+    responses(
+        (status = 200, description = "The new archive.", body = BackupAnswer),
+        (status = 404, description = "There is no such service.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+        (status = 409, description = "The target is unusable, or another operation is running.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+    ))]
 async fn create(
     State(state): State<AppState>,
     _caller: Caller,
@@ -154,7 +174,11 @@ async fn create(
 
 /// Deletes the archives in `backup.target` that `backup.retention` and `backup.keep` do not retain.
 #[utoipa::path(post, path = "/v1/backups/prune", tag = "backups",
-    responses((status = 200, description = "The deleted archives.", body = BackupList)))]
+    responses(
+        (status = 200, description = "The deleted archives.", body = BackupList),
+        (status = 409, description = "The target is unusable.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+    ))]
 async fn prune(
     State(state): State<AppState>,
     _caller: Caller,
@@ -168,7 +192,13 @@ async fn prune(
 /// Checks every byte of an archive in `backup.target`.
 #[utoipa::path(post, path = "/v1/backups/{name}/verify", tag = "backups",
     params(("name" = String, Path, description = "The archive's name.")),
-    responses((status = 200, description = "The archive is intact.", body = BackupAnswer)))]
+    responses(
+        (status = 200, description = "The archive is intact.", body = BackupAnswer),
+        (status = 404, description = "There is no such archive.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+        (status = 409, description = "The target is unusable, or another operation is running.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+    ))]
 async fn verify(
     State(state): State<AppState>,
     _caller: Caller,
@@ -187,7 +217,13 @@ async fn verify(
         ("name" = String, Path, description = "The archive's name."),
         ("service" = Option<String>, Query, description = "Restore only this service."),
     ),
-    responses((status = 200, description = "What was restored.", body = RestoreAnswer)))]
+    responses(
+        (status = 200, description = "What was restored.", body = RestoreAnswer),
+        (status = 404, description = "There is no such archive.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+        (status = 409, description = "The target is unusable, another operation is running, or the archive does not fit.", content_type = "application/problem+json",
+            body = inline(ProblemBody)),
+    ))]
 async fn restore(
     State(state): State<AppState>,
     _caller: Caller,
