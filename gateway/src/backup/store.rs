@@ -27,13 +27,16 @@ const READ_BYTES: usize = 1 << 20;
 /// S3 takes 10 000 parts, so an archive can have 312 GiB.
 const PART_BYTES: usize = 32 << 20;
 const PARTS_IN_FLIGHT: usize = 2;
-/// One of these must be set. Otherwise the client would probe for an instance metadata service that nobody named.
-const CREDENTIAL_VARIABLES: [&str; 5] = [
-    "AWS_ACCESS_KEY_ID",
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-    "AWS_METADATA_ENDPOINT",
+/// One of these groups must be complete. Otherwise the client would fall back to an instance metadata service that nobody named.
+const CREDENTIAL_VARIABLES: [&[&str]; 5] = [
+    &["AWS_ACCESS_KEY_ID"],
+    &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
+    &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
+    &[
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+        "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+    ],
+    &["AWS_METADATA_ENDPOINT"],
 ];
 
 /// An archive, or a folder of archives.
@@ -146,7 +149,7 @@ impl Location {
         }
         if !CREDENTIAL_VARIABLES
             .iter()
-            .any(|name| std::env::var_os(name).is_some())
+            .any(|group| group.iter().all(|name| std::env::var(name).is_ok()))
         {
             let reason =
                 "S3 needs credentials, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
