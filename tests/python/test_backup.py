@@ -106,12 +106,15 @@ def test_the_target_is_managed_through_the_admin_routes(binary, start, tmp_path)
     assert [path.name for path in (tmp_path / "backups").iterdir()] == [second]
 
 
-def test_the_schedule_creates_and_prunes(start, tmp_path):
+def test_the_schedule_creates_and_prunes(binary, start, tmp_path):
     old = tmp_path / "ultrakv-2020-01-01T00_00_00.000Z.ukvb"
     old.touch()
+    (tmp_path / "ultrakv-2999-01-01T00_00_00.000Z.ukvb").touch()
+    (tmp_path / "ultrakv-2021-01-01T00_00_00.000Z.ukvb").mkdir()
     start(backup={"enabled": True, "target": str(tmp_path), "interval": "1s", "keep": 1})
     wait_until(lambda: not old.exists(), "the old archive to be pruned")
-    assert list(tmp_path.glob("*.ukvb"))
+    newest = max(path for path in tmp_path.glob("*.ukvb") if path.is_file() and path.stat().st_size)
+    assert backup(binary, "verify", newest)["contents"]["services"] == ["default", "other"]
 
 
 def test_python_persists_and_loads(own_node, tmp_path):

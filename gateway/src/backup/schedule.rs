@@ -57,9 +57,11 @@ async fn run(backups: &Backups) {
 async fn back_up_if_due(backups: &Backups, interval: Duration) -> Result<(), BackupError> {
     let archives = backups.list().await?;
     let now = backups.cluster.clock().unix();
-    let is_fresh = archives
-        .iter()
-        .any(|archive| archive.service.is_none() && archive.age(now) < interval);
+    // An archive that a wrong clock dated far ahead must not suspend the schedule.
+    let is_fresh = archives.iter().any(|archive| {
+        let distance = Duration::from_millis(now.0.abs_diff(archive.created_unix_ms));
+        archive.service.is_none() && distance < interval
+    });
     if !is_fresh {
         backups.create(None).await?;
         counter!(SCHEDULED, "outcome" => "done").increment(1);

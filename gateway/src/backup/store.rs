@@ -104,7 +104,7 @@ impl Archive {
         })
     }
 
-    pub(crate) fn age(&self, now: UnixMs) -> Duration {
+    fn age(&self, now: UnixMs) -> Duration {
         Duration::from_millis(now.0.saturating_sub(self.created_unix_ms))
     }
 }
@@ -190,7 +190,9 @@ impl Location {
                 let mut files = fs::read_dir(folder).await.map_err(read_error)?;
                 while let Some(file) = files.next_entry().await? {
                     // A file may be removed meanwhile.
-                    if let Ok(metadata) = file.metadata().await {
+                    if let Ok(metadata) = file.metadata().await
+                        && !metadata.is_dir()
+                    {
                         archives.extend(Archive::parse(
                             &file.file_name().to_string_lossy(),
                             metadata.len(),
