@@ -9,6 +9,7 @@ import time
 import clientlib
 import disklib
 import nodes
+import numpy as np
 import pytest
 from backuplib import backup, equal, fill, run
 from clientlib import MIB, chain, payload, wait_until
@@ -50,6 +51,26 @@ def test_a_fresh_node_gets_data_and_metadata(binary, start, connect, tmp_path):
     assert connect(target).namespace("m").load(keys, buffers) == 40 and buffers == blocks
     assert admin(target, "GET", "/v1/pins") == admin(source, "GET", "/v1/pins")
     assert 12_345_678 in [service["bytes_max"] for service in admin(target, "GET", "/v1/quotas")[1]["services"]]
+
+
+def test_a_strategy_and_encoded_blocks_are_restored_as_they_were(binary, start, connect, tmp_path):
+    source, target, route, keys = start(), start(), "/v1/services/default/strategy", chain(4)
+    layout = {"dtype": "float16", "layers": 4, "heads": 4, "head_size": 64, "tokens": 64}
+    blocks = np.random.default_rng(3).standard_normal((4, 4, 2, 4, 64, 64)).astype(np.float16)
+    status, strategy = admin(source, "PUT", route, {"strategy": "quantized", "error_max": 0.1})
+    assert (status, strategy["stored"]) == (200, "lossy")
+    assert connect(source).namespace("m", layout).store(keys, blocks) == 4
+    size = backup(binary, "create", tmp_path / "source.ukvb", node=source)["contents"]["bytes"]
+    backup(binary, "restore", tmp_path / "source.ukvb", node=target)
+
+    assert admin(target, "GET", route) == (200, strategy)
+    before, after = np.zeros_like(blocks), np.zeros_like(blocks)
+    for node, found in ((source, before), (target, after)):
+        assert connect(node).namespace("m", layout).load(keys, found) == 4
+    assert np.array_equal(before, after) and not np.array_equal(after, blocks)
+    # Neither the archive nor the target holds them decoded.
+    again = backup(binary, "create", tmp_path / "target.ukvb", node=target)["contents"]
+    assert again["blocks"] == 4 and max(size, again["bytes"]) < 0.75 * blocks.nbytes
 
 
 def test_a_restore_replaces_one_service_and_time_in_the_archive_counts(binary, start, tmp_path):

@@ -17,6 +17,7 @@ def s3(tmp_path):
     names = [f"{part}.port{kind}" for kind in ("", ".grpc") for part in ("s3", "master", "volume", "filer")]
     ports = nodes.free_ports(len(names))
     command = [weed, "server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-dir={tmp_path}", "-master.volumeSizeLimitMB=64"]
+    command += ["-master.telemetry=false", "-s3.port.iceberg=0", "-volume.max=32"]
     command += [f"-{name}={port}" for name, port in zip(names, ports, strict=True)]
     endpoint = f"http://127.0.0.1:{ports[0]}"
     keys = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test-secret"}
