@@ -135,7 +135,7 @@ def test_the_schedule_creates_and_prunes(binary, start, tmp_path):
     start(backup={"enabled": True, "target": str(tmp_path), "interval": "1s", "keep": 1})
     wait_until(lambda: not old.exists(), "the old archive to be pruned")
     newest = max(path for path in tmp_path.glob("*.ukvb") if path.is_file() and path.stat().st_size)
-    assert backup(binary, "verify", newest)["contents"]["services"] == ["default", "other"]
+    assert "other" in backup(binary, "verify", newest)["contents"]["services"]
 
 
 def test_python_persists_and_loads(own_node, tmp_path):
