@@ -58,6 +58,8 @@ pub use prefetch::{
 };
 pub use shard::{ArenaPurge, BlockLease, BlockPage, LeasedBlock, PolicyReport, ShardReport};
 pub use supervise::{ActorInfo, ActorState, ChildSpec};
-pub use ultrakv_disk::{OpenError as DiskError, Report as DiskReport, Status as DiskStatus};
+pub use ultrakv_disk::{
+    Journal, OpenError as DiskError, Report as DiskReport, Status as DiskStatus,
+};
 pub use ultrakv_wire::{BootId, DomainTag, Entropy, EntropyError, hex_id};
 pub use watcher::BlockWatcher;

@@ -26,6 +26,8 @@ pub(crate) enum File {
     Index(u32),
     /// What the node must remember beside its blocks.
     State,
+    /// The entry log.
+    Entries,
 }
 
 /// The result of checking a file's header.
@@ -42,13 +44,19 @@ impl File {
             Self::Blocks(number) => format!("{number:010}.blocks"),
             Self::Index(number) => format!("{number:010}.index"),
             Self::State => "state".to_owned(),
+            Self::Entries => "entries".to_owned(),
         }
     }
 
     /// `None` for files that are not ours.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let number = name.split('.').next()?.parse().unwrap_or(0);
-        let candidates = [Self::Blocks(number), Self::Index(number), Self::State];
+        let candidates = [
+            Self::Blocks(number),
+            Self::Index(number),
+            Self::State,
+            Self::Entries,
+        ];
         candidates.into_iter().find(|file| file.name() == name)
     }
 
@@ -58,6 +66,7 @@ impl File {
             Self::Blocks(number) => (b"UKVBLOCK", number),
             Self::Index(number) => (b"UKVINDEX", number),
             Self::State => (b"UKVSTATE", 0),
+            Self::Entries => (b"UKVENTRY", 0),
         };
         let mut bytes = magic.to_vec();
         bytes.put_u32_le(version);

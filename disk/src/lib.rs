@@ -8,9 +8,12 @@
 //!
 //! This crate has no threads and reads no clock. Methods of [`Store`] that do I/O say that they block; the others only take a
 //! short lock. A block that cannot be read back intact is a miss. `docs/persistence.md` specifies the files.
+//!
+//! The folder also holds the file of the entry log, a [`Journal`].
 
 mod format;
 mod index;
+mod journal;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
 mod storage;
@@ -21,5 +24,6 @@ mod tests;
 
 pub use format::{Record, VERSION};
 pub use index::Summary;
+pub use journal::Journal;
 pub use storage::{Folder, Storage};
 pub use store::{Observer, OpenError, Report, Status, Store};

@@ -23,7 +23,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use ractor::ActorRef;
 use tokio::sync::{Semaphore, oneshot, watch};
 use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, Pin};
-use ultrakv_disk::{Folder, Observer, OpenError, Record, Report, Storage, Store, Summary};
+use ultrakv_disk::{Folder, Journal, Observer, OpenError, Record, Report, Storage, Store, Summary};
 
 pub(crate) use actor::PersistenceActor;
 use actor::PersistenceMsg;
@@ -197,6 +197,12 @@ impl Disk {
         self.until(deadline, is_loaded.wait_for(|is| *is))
             .await
             .map(drop)
+    }
+
+    /// The file of the entry log. Only one may be in use.
+    #[must_use]
+    pub fn journal(&self) -> Journal {
+        self.inner.store.journal()
     }
 
     /// What [`Disk::save_state`] saved in an earlier run. Blocks.

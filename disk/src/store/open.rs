@@ -12,6 +12,7 @@ use crate::format::{
     File, HEADER_BYTES, Header, Position, ROW_BYTES, Record, VERSION, seal, unseal, wide,
 };
 use crate::index::Summary;
+use crate::journal::Journal;
 use crate::storage::Storage;
 
 /// The longest index or state file that is read; none that this build writes comes close.
@@ -68,7 +69,7 @@ impl Store {
             match file {
                 File::Blocks(number) => found.entry(number).or_default().blocks_bytes = length,
                 File::Index(number) => found.entry(number).or_default().index_bytes = length,
-                File::State => {}
+                File::State | File::Entries => {}
             }
         }
         let bytes_max = budget(available_bytes);
@@ -87,6 +88,11 @@ impl Store {
             }),
             writer: Mutex::new(Writer::new(found, bytes_max)),
         })
+    }
+
+    /// The entry log in the same folder. Only one may be in use.
+    pub fn journal(&self) -> Journal {
+        Journal::new(Arc::clone(&self.storage))
     }
 
     /// Reads the index of every segment that is not loaded yet; payloads are checked when they are read. Blocks.

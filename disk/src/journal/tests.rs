@@ -1,0 +1,132 @@
+//! Tests of the entry log's file on simulated storage.
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::*;
+use crate::simulation::Simulated;
+use crate::{OpenError, Store};
+
+const NAME: &str = "entries";
+
+type Records = Vec<Vec<u8>>;
+
+fn open(storage: &Arc<Simulated>) -> Journal {
+    Journal::new(Arc::<Simulated>::clone(storage))
+}
+
+/// The records, unless the file is damaged.
+fn load(storage: &Arc<Simulated>) -> Option<Records> {
+    let mut records = Vec::new();
+    let is_intact = open(storage).load(|record| {
+        records.push(record.to_vec());
+        true
+    });
+    is_intact.unwrap().then_some(records)
+}
+
+/// A file whose first record is from a rewrite, and whose others are appended.
+fn written(records: &[Vec<u8>]) -> Arc<Simulated> {
+    let storage = Arc::new(Simulated::default());
+    let mut journal = open(&storage);
+    journal.rewrite(records.iter().take(1).cloned()).unwrap();
+    journal.append(records.iter().skip(1).cloned()).unwrap();
+    storage
+}
+
+fn records() -> impl Strategy<Value = Records> {
+    prop::collection::vec(prop::collection::vec(any::<u8>(), 0..700), 1..4)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn what_was_synced_survives_errors_and_power_cuts(
+        steps in prop::collection::vec((records(), 0..8_u32, 0..3_u32, any::<Option<u64>>()), 1..12),
+    ) {
+        let storage = Arc::new(Simulated::default());
+        let (mut journal, mut all, mut synced) = (open(&storage), Records::new(), 0);
+        for (group, after, failures, cut) in steps {
+            all.extend(group.iter().cloned());
+            storage.fail(after, failures);
+            let outcome = if journal.needs_rewrite() {
+                journal.rewrite(all.iter().cloned())
+            } else {
+                journal.append(group.into_iter())
+            };
+            storage.fail(0, 0);
+            prop_assert_eq!(outcome.is_err(), journal.needs_rewrite());
+            if outcome.is_ok() {
+                synced = all.len();
+            }
+            if let Some(mut bits) = cut {
+                storage.cut_power(|| {
+                    bits = bits.rotate_left(1);
+                    bits & 1 == 1
+                });
+                let found = load(&storage).unwrap();
+                prop_assert!(found.len() >= synced && all.starts_with(&found));
+                (journal, all) = (open(&storage), found);
+            }
+        }
+    }
+
+    #[test]
+    fn damage_is_reported_or_changes_no_record(
+        all in records(), at in any::<prop::sample::Index>(), bit in prop::option::of(0..8_u8),
+    ) {
+        let storage = written(&all);
+        storage.damage(NAME, |bytes| {
+            let at = at.index(bytes.len());
+            match bit {
+                Some(bit) => bytes[at] ^= 1 << bit,
+                None => bytes.truncate(at),
+            }
+        });
+        match load(&storage) {
+            Some(found) => prop_assert_eq!(found, all),
+            None => prop_assert_eq!(&storage.list().unwrap()[0].0, DAMAGED),
+        }
+    }
+}
+
+#[test]
+fn compaction_is_due_at_a_bounded_length_and_a_full_disk_keeps_the_old_file() {
+    let storage = Arc::new(Simulated::default());
+    let mut journal = open(&storage);
+    let record = || std::iter::once(vec![7; 1 << 20]);
+    journal.rewrite(record()).unwrap();
+    while !journal.needs_rewrite() {
+        journal.append(record()).unwrap();
+        assert!(journal.bytes() < 12 << 20);
+    }
+    storage.set_capacity(Some(journal.bytes()));
+    assert!(journal.rewrite(record()).is_err());
+    assert_eq!(load(&storage).unwrap().len(), 10);
+    storage.set_capacity(None);
+    journal.rewrite(record()).unwrap();
+    assert_eq!(storage.list().unwrap().len(), 1);
+    assert_eq!(load(&storage).unwrap().len(), 1);
+}
+
+#[test]
+fn a_newer_format_is_refused() {
+    let storage = Arc::new(Simulated::default());
+    let header = File::Entries.header(VERSION + 1);
+    storage.write(NAME, 0, &[&header]).unwrap();
+    let opened = Store::open(storage, |bytes| bytes);
+    assert!(matches!(opened, Err(OpenError::Newer { .. })));
+}
+
+/// The golden file must never change: users have such files.
+#[test]
+fn version_1_is_read_and_written_as_its_golden_file() {
+    let all = vec![b"first".to_vec(), Vec::new(), b"third".to_vec()];
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/v1/entries");
+    let storage = written(&all);
+    storage.damage(NAME, |bytes| std::fs::write(path, bytes).unwrap()); // BOOTSTRAP
+    let golden = std::fs::read(path).unwrap();
+    storage.damage(NAME, |bytes| assert_eq!(*bytes, golden));
+    assert_eq!(load(&storage), Some(all));
+}
