@@ -9,6 +9,7 @@ mod command;
 mod deletions;
 mod entry;
 mod jobs;
+mod logs;
 mod member;
 mod outcome;
 mod packed;
@@ -28,6 +29,7 @@ pub use command::{
 pub use deletions::{DELETIONS_MAX, DeletedBlock, MissedDeletions};
 pub use entry::{ENTRY_BYTES_MAX, Entry, EntryBuilder, EntryDecodeError};
 pub use jobs::{JOBS_MAX, Job, JobId, JobKind, JobState, Jobs};
+pub use logs::EntryLogState;
 pub use member::{
     Addresses, MEMBERS_MAX, MemberCapacity, MemberRecord, MemberState, Members, SHARDS_MAX,
     VersionRange,

@@ -18,9 +18,11 @@
 
 mod blob;
 mod capacity;
+mod durable;
 mod environment;
 mod follower;
 mod join;
+mod log;
 mod machine;
 mod message;
 mod order;
@@ -39,6 +41,7 @@ mod tests;
 
 pub use capacity::Rooms;
 pub use environment::{Full, Page, Store, Tenure, World};
+pub use log::{Log, LogImage, LogRecord};
 pub use machine::{Replica, Timing};
 pub use message::{Effect, Event, Message, Progress, Proposal, Why};
 pub use owner::{JOINERS_MAX, PARKED_MAX};

@@ -16,6 +16,7 @@ use ultrakv_wire::{BootId, Incarnation, NodeId};
 use super::access::{PinKey, QuotaRecord, TokenDigest};
 use super::deletions::DeletedBlock;
 use super::jobs::{JobId, JobKind, JobState};
+use super::logs::EntryLogState;
 use super::member::{Addresses, MemberCapacity, MemberState, VersionRange};
 use super::services::{KeySource, Secret, Sharing};
 use super::slots::SlotsStage;
@@ -166,6 +167,22 @@ pub enum Command {
         /// The backup's keys.
         keys: KeySource,
     },
+    /// A member reports its entry log. An incarnation does so before it registers its shards.
+    EntryLogSet {
+        /// Its present incarnation.
+        life: Incarnation,
+        /// `None` if it has no log.
+        state: Option<EntryLogState>,
+    },
+    /// A slot without in-sync replicas continues from the entry log of the claiming node, which need not be a target.
+    SlotRestore(SlotClaim),
+    /// The slots of a standalone node, of which none was claimed yet, wait to be restored from its entry log.
+    SlotsResume {
+        /// The node.
+        node: NodeId,
+        /// The highest epoch of its earlier runs.
+        epoch: Epoch,
+    },
 }
 
 impl Command {
@@ -175,6 +192,9 @@ impl Command {
         match self {
             Self::ServiceRestore { .. }
             | Self::DomainRestore { .. }
+            | Self::EntryLogSet { .. }
+            | Self::SlotRestore(_)
+            | Self::SlotsResume { .. }
             | Self::DeletionsMissed { .. }
             | Self::DeletionsApplied { .. } => 3,
             Self::StrategySet { .. } => 2,

@@ -12,9 +12,10 @@ use ultrakv_wire::{Incarnation, NodeId};
 use super::ClusterId;
 use super::access::Access;
 use super::command::{Command, Found, JobCreate, MemberJoin, MemberStart, PinSet, ServiceSet};
-use super::deletions::{Deletions, MissedDeletions};
+use super::deletions::MissedDeletions;
 use super::entry::Entry;
 use super::jobs::{Job, Jobs};
+use super::logs::Disks;
 use super::member::{MemberState, Members};
 use super::outcome::{Done, Outcome, Present, Refusal};
 use super::services::{KeySource, Services, Sharing};
@@ -33,8 +34,8 @@ pub(super) struct Core {
     pub(super) access: Arc<Access>,
     pub(super) jobs: Arc<Jobs>,
     /// Left out while empty, so that builds that do not know it can read the snapshot.
-    #[serde(default, skip_serializing_if = "Deletions::is_empty")]
-    pub(super) deletions: Arc<Deletions>,
+    #[serde(default, skip_serializing_if = "Disks::is_empty")]
+    pub(super) disks: Disks,
     /// Written to snapshots in pieces of their own.
     #[serde(skip)]
     pub(super) slots: Arc<Slots>,
@@ -111,7 +112,7 @@ impl View {
     /// The block deletions that a member missed, if any.
     #[must_use]
     pub fn missed_deletions(&self, node: NodeId) -> Option<&MissedDeletions> {
-        self.core.deletions.0.get(&node)
+        self.core.disks.deletions.0.get(&node)
     }
 
     /// The drain that emptied a member, which stayed and was given nothing since.
@@ -277,15 +278,16 @@ impl State {
             Command::DeletionsMissed { nodes, blocks } => {
                 let members = core.members.present().map(|(node, _)| node);
                 let members = members.filter(|node| nodes.contains(node));
-                Arc::make_mut(&mut core.deletions).add(members, blocks, index)
+                Arc::make_mut(&mut core.disks.deletions).add(members, blocks, index)
             }
             Command::DeletionsApplied { node, index } => {
-                Arc::make_mut(&mut core.deletions).confirm(*node, *index)
+                Arc::make_mut(&mut core.disks.deletions).confirm(*node, *index)
             }
-            Command::SlotChange(change) => {
-                Arc::make_mut(&mut core.slots).change(change, &core.members)
-            }
-            Command::SlotClaim(claim) => Arc::make_mut(&mut core.slots).claim(claim, &core.members),
+            Command::EntryLogSet { life, state } => core.set_log(*life, *state),
+            Command::SlotChange(change) => core.change_slot(change),
+            Command::SlotClaim(claim) => core.claim_slot(claim),
+            Command::SlotRestore(claim) => core.restore_slot(claim),
+            Command::SlotsResume { node, epoch } => core.resume_slots(*node, *epoch),
             Command::SlotsStage(stage) => {
                 Arc::make_mut(&mut core.slots).stage(stage, &core.members)
             }
@@ -347,6 +349,7 @@ impl State {
         let core = &mut self.view.core;
         let outcome = Arc::make_mut(&mut core.members).down(life, changed_index, index);
         if outcome == Outcome::Applied(Done::Set) {
+            core.note_removal(life.node, None, false);
             Arc::make_mut(&mut core.slots).suspend(life.node);
         }
         outcome
@@ -356,7 +359,8 @@ impl State {
         let core = &mut self.view.core;
         let outcome = Arc::make_mut(&mut core.members).leave(life, index);
         if outcome == Outcome::Applied(Done::Set) {
-            Arc::make_mut(&mut core.deletions).confirm(life.node, index);
+            Arc::make_mut(&mut core.disks.deletions).confirm(life.node, index);
+            core.disks.forget_log(life.node);
             self.close(life.node);
         }
         outcome
@@ -396,6 +400,7 @@ impl State {
                     Arc::make_mut(&mut core.jobs).carry_over(drain, life.started_unix_ms);
                 }
                 Arc::make_mut(&mut core.services).excuse(over);
+                core.note_removal(over.node, None, true);
                 self.close(over.node);
                 Outcome::Applied(Done::Set)
             }
@@ -417,6 +422,7 @@ impl State {
                 let node = life.node;
                 if let Some(boot) = former {
                     let over = Incarnation { node, boot };
+                    self.view.core.note_removal(node, Some(boot), true);
                     Arc::make_mut(&mut self.view.core.slots).forget_shard(over);
                 }
                 self.tell(&[Section::Open(Life { node, shard, boot })]);
@@ -517,7 +523,7 @@ impl Core {
             && self.services.is_valid()
             && self.access.is_valid()
             && self.jobs.is_valid()
-            && self.deletions.is_valid()
+            && self.are_disks_valid()
             && self.slots.is_valid(&self.members)
     }
 }

@@ -2,6 +2,7 @@
 
 mod deletions;
 mod jobs;
+mod logs;
 mod replicas;
 mod slots;
 

@@ -4,6 +4,7 @@
 use ultrakv_cache::Now;
 use ultrakv_wire::Incarnation;
 
+use super::durable::Durability;
 use super::environment::World;
 use super::join::Joining;
 use super::message::{Effect, Event, Message, Proposal, Why};
@@ -63,6 +64,7 @@ pub struct Replica {
     pub(super) is_wanted: bool,
     /// Number of the last question for a part of a copy.
     pub(super) ask: u64,
+    pub(super) durability: Durability,
 }
 
 impl Replica {
@@ -79,6 +81,7 @@ impl Replica {
             role: Role::Idle,
             is_wanted: false,
             ask: 0,
+            durability: Durability::default(),
         }
     }
 
@@ -182,7 +185,7 @@ impl Replica {
     pub fn is_restless(&self) -> bool {
         match &self.role {
             Role::Idle | Role::Follower { .. } => false,
-            Role::Owner(owner) => owner.is_restless(&self.list),
+            Role::Owner(owner) => owner.is_restless(&self.list) || !self.durability.is_idle(),
             Role::Joining(_) | Role::Failed { .. } => true,
         }
     }

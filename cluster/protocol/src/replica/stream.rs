@@ -76,11 +76,12 @@ impl Replica {
         let (Role::Owner(owner), Some(ownership)) = (&mut self.role, &self.ownership) else {
             return;
         };
-        let committed = self.list.committed();
+        let (committed, released) = (self.list.committed(), self.durability.released);
+        let is_idle = self.list.is_empty() && self.durability.is_idle();
         match owner.serving {
             Serving::Reconciling { until } if committed >= until => owner.serving = Serving::Open,
             Serving::HandingOver { to, .. }
-                if self.list.is_empty() && owner.parked.is_empty() && !owner.has_proposed() =>
+                if is_idle && owner.parked.is_empty() && !owner.has_proposed() =>
             {
                 let others = ownership.in_sync.iter().copied();
                 let in_sync = std::iter::once(to).chain(others.filter(|other| *other != to));
@@ -95,7 +96,9 @@ impl Replica {
             _ => {}
         }
         let can_add = owner.serving == Serving::Open && !owner.has_proposed();
-        let whole = |joiner: &Joiner| joiner.is_whole && joiner.peer.acked >= committed;
+        let whole = |joiner: &Joiner| {
+            joiner.is_whole && joiner.peer.acked >= committed && joiner.peer.committed >= released
+        };
         let joiners = owner.joiners.iter().filter(|(_, joiner)| whole(joiner));
         // All that are whole at once: an epoch ends every copy that is under way.
         let added: Vec<Incarnation> = joiners.map(|(member, _)| *member).collect();

@@ -99,6 +99,39 @@ impl Slots {
         })
     }
 
+    /// Gives an owner to a slot that has none, without founding it anew.
+    pub(in super::super) fn restore(&mut self, claim: &SlotClaim, members: &Members) -> Outcome {
+        let is_due = self.get(claim.slot).is_some_and(|record| {
+            record.ownership.epoch == claim.epoch && record.ownership.in_sync.is_empty()
+        });
+        if !is_due || !members.is_alive_shard(claim.member) {
+            return self.stale(claim.slot);
+        }
+        self.set(claim.slot, |ownership| {
+            ownership.in_sync = vec![claim.member]
+        })
+    }
+
+    /// Moves every slot to an epoch, as if it had been founded first. Returns `false` if one was founded already.
+    pub(in super::super) fn resume(&mut self, epoch: Epoch) -> bool {
+        if self.iter().any(|(_, record)| record.ownership.epoch.0 > 0) {
+            return false;
+        }
+        for slot in 0..SLOT_COUNT {
+            self.update(slot, |record| {
+                record.ownership.founded = Epoch(1);
+                record.ownership.epoch = epoch.max(Epoch(1));
+            });
+        }
+        self.revision += 1;
+        true
+    }
+
+    /// The outcome of a command that does not fit the slot's record.
+    pub(in super::super) fn stale(&self, slot: u16) -> Outcome {
+        self.get(slot).map_or(refused(FieldName::Slot), stale)
+    }
+
     fn set(&mut self, slot: u16, change: impl FnOnce(&mut Ownership)) -> Outcome {
         let changed = self.update(slot, |record| {
             let ownership = &mut record.ownership;

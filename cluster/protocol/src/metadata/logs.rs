@@ -1,0 +1,230 @@
+//! The members' entry logs, and which of them may restore a slot that has lost all its in-sync replicas.
+//!
+//! Every in-sync replica has synced each write that was acknowledged on disk. When a restart or the end of a tenure removes one,
+//! its log stays *current* until the slot's next proposed change, and an owner proposes one before it acknowledges another such
+//! write. The *last* replica has every other write too, so only its log may restore the slot. If that log is lost or its node is
+//! forgotten, any current log may. The slot starts empty only when there is none.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use ultrakv_cache::SLOT_COUNT;
+use ultrakv_wire::{BootId, Incarnation, NodeId};
+
+use super::command::{SlotChange, SlotClaim};
+use super::deletions::Deletions;
+use super::outcome::{Done, FieldName, Outcome, Refusal};
+use super::state::{Core, View};
+use crate::Epoch;
+
+/// What a member reports about its entry log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryLogState {
+    /// Changes whenever the log starts empty.
+    pub id: BootId,
+    /// Whether it cannot be written at the moment.
+    pub is_failing: bool,
+}
+
+/// A bitmap of slots, without its words that are zero.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct SlotSet(BTreeMap<u16, u64>);
+
+impl SlotSet {
+    fn contains(&self, slot: u16) -> bool {
+        let word = self.0.get(&(slot / 64));
+        word.is_some_and(|word| word & (1 << (slot % 64)) != 0)
+    }
+
+    fn insert(&mut self, slot: u16) {
+        *self.0.entry(slot / 64).or_default() |= 1 << (slot % 64);
+    }
+
+    fn remove(&mut self, slot: u16) {
+        let word = self.0.remove(&(slot / 64)).unwrap_or(0) & !(1 << (slot % 64));
+        if word != 0 {
+            self.0.insert(slot / 64, word);
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct MemberLog {
+    state: EntryLogState,
+    current: SlotSet,
+    last: SlotSet,
+}
+
+/// What the metadata knows about the members' disks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Disks {
+    pub(super) deletions: Arc<Deletions>,
+    logs: Arc<BTreeMap<NodeId, MemberLog>>,
+}
+
+impl Disks {
+    pub(super) fn is_empty(&self) -> bool {
+        self.deletions.is_empty() && self.logs.is_empty()
+    }
+
+    pub(super) fn forget_log(&mut self, node: NodeId) {
+        Arc::make_mut(&mut self.logs).remove(&node);
+    }
+
+    fn has_current(&self, slot: u16) -> bool {
+        self.logs.values().any(|log| log.current.contains(slot))
+    }
+
+    fn is_current(&self, slot: u16, node: NodeId) -> bool {
+        let log = self.logs.get(&node);
+        log.is_some_and(|log| log.current.contains(slot))
+    }
+
+    fn may_restore(&self, slot: u16, node: NodeId) -> bool {
+        let mut logs = self.logs.iter();
+        self.is_current(slot, node)
+            && logs.all(|(other, log)| *other == node || !log.last.contains(slot))
+    }
+
+    /// After a proposed change, only the in-sync replicas' logs are known to be current.
+    fn outdate(&mut self, slot: u16, outcome: &Outcome) {
+        if outcome.is_applied() && self.has_current(slot) {
+            for log in Arc::make_mut(&mut self.logs).values_mut() {
+                log.current.remove(slot);
+                log.last.remove(slot);
+            }
+        }
+    }
+}
+
+impl View {
+    /// A member's entry log; `None` if it has reported none.
+    #[must_use]
+    pub fn entry_log(&self, node: NodeId) -> Option<EntryLogState> {
+        self.core.disks.logs.get(&node).map(|log| log.state)
+    }
+
+    /// Whether a slot must not start empty, because some log can restore it.
+    #[must_use]
+    pub fn is_restorable(&self, slot: u16) -> bool {
+        self.core.disks.has_current(slot)
+    }
+
+    /// Whether a node has left a slot's in-sync set with a log that is still current.
+    #[must_use]
+    pub fn is_log_current(&self, slot: u16, node: NodeId) -> bool {
+        self.core.disks.is_current(slot, node)
+    }
+
+    /// Whether a node may restore a slot, once that has no in-sync replica.
+    #[must_use]
+    pub fn may_restore(&self, slot: u16, node: NodeId) -> bool {
+        self.core.disks.may_restore(slot, node)
+    }
+
+    /// Whether some slot waits for this node to restore it.
+    #[must_use]
+    pub fn awaits_log(&self, node: NodeId) -> bool {
+        let log = self.core.disks.logs.get(&node);
+        log.is_some_and(|log| !log.last.0.is_empty())
+    }
+
+    /// Whether a node can still need the copy of a slot that it completed at an epoch. An old view errs towards yes.
+    #[must_use]
+    pub fn needs_copy(&self, slot: u16, node: NodeId, completed: Epoch) -> bool {
+        self.slots().get(slot).is_some_and(|record| {
+            let mut members = record.ownership.in_sync.iter();
+            record.ownership.epoch <= completed
+                || members.any(|member| member.node == node)
+                || self.is_log_current(slot, node)
+        })
+    }
+}
+
+impl Core {
+    pub(super) fn are_disks_valid(&self) -> bool {
+        let mut nodes = self.disks.logs.keys();
+        self.disks.deletions.is_valid() && nodes.all(|node| self.members.get(*node).is_some())
+    }
+
+    pub(super) fn set_log(&mut self, life: Incarnation, state: Option<EntryLogState>) -> Outcome {
+        if !self.members.is_present(life) {
+            return Outcome::Refused(Refusal::OtherLife);
+        }
+        let logs = Arc::make_mut(&mut self.disks.logs);
+        let known = logs.remove(&life.node);
+        if let Some(state) = state {
+            let same = known.filter(|known| known.state.id == state.id);
+            let (current, last) = same.map(|log| (log.current, log.last)).unwrap_or_default();
+            let log = MemberLog {
+                state,
+                current,
+                last,
+            };
+            logs.insert(life.node, log);
+        }
+        Outcome::Applied(Done::Set)
+    }
+
+    /// Notes the slots of which a node's log is current, before its replicas, or those of one shard, leave their in-sync sets.
+    pub(super) fn note_removal(&mut self, node: NodeId, shard: Option<BootId>, may_empty: bool) {
+        let Some(mut log) = self.disks.logs.get(&node).cloned() else {
+            return;
+        };
+        let is_removed = |member: &Incarnation| {
+            member.node == node && shard.is_none_or(|boot| boot == member.boot)
+        };
+        // An owner without a log acknowledges deletions without proposing a change first.
+        let has_log = |member: &Incarnation| self.disks.logs.contains_key(&member.node);
+        for (slot, record) in self.slots.iter() {
+            let members = &record.ownership.in_sync;
+            let is_last = members.len() == 1;
+            let leaves = members.iter().any(is_removed) && (may_empty || !is_last);
+            if leaves && members.iter().all(has_log) {
+                log.current.insert(slot);
+                if is_last {
+                    log.last.insert(slot);
+                }
+            }
+        }
+        Arc::make_mut(&mut self.disks.logs).insert(node, log);
+    }
+
+    pub(super) fn change_slot(&mut self, change: &SlotChange) -> Outcome {
+        let outcome = Arc::make_mut(&mut self.slots).change(change, &self.members);
+        self.disks.outdate(change.slot, &outcome);
+        outcome
+    }
+
+    pub(super) fn claim_slot(&mut self, claim: &SlotClaim) -> Outcome {
+        if self.disks.has_current(claim.slot) {
+            return self.slots.stale(claim.slot);
+        }
+        Arc::make_mut(&mut self.slots).claim(claim, &self.members)
+    }
+
+    pub(super) fn restore_slot(&mut self, claim: &SlotClaim) -> Outcome {
+        if !self.disks.may_restore(claim.slot, claim.member.node) {
+            return self.slots.stale(claim.slot);
+        }
+        let outcome = Arc::make_mut(&mut self.slots).restore(claim, &self.members);
+        self.disks.outdate(claim.slot, &outcome);
+        outcome
+    }
+
+    pub(super) fn resume_slots(&mut self, node: NodeId, epoch: Epoch) -> Outcome {
+        let Some(log) = Arc::make_mut(&mut self.disks.logs).get_mut(&node) else {
+            return Outcome::Refused(Refusal::UnknownMember);
+        };
+        if !Arc::make_mut(&mut self.slots).resume(epoch) {
+            let field = FieldName::Slot;
+            return Outcome::Refused(Refusal::Field { field });
+        }
+        for slot in 0..SLOT_COUNT {
+            log.current.insert(slot);
+            log.last.insert(slot);
+        }
+        Outcome::Applied(Done::Set)
+    }
+}

@@ -1,0 +1,416 @@
+//! A replica on a node with an entry [`Log`]: it logs what it commits, holds responses until the disks have their writes, and
+//! restores its slot.
+//!
+//! The messages are the same as without a log. A replica reports a commit point, or a complete copy, only once its log has synced
+//! it. The owner releases a held response when that point has reached the write on every replica that is or may become in sync,
+//! and admits a joiner only when it has reached every write that was released. So every in-sync replica has them all on disk.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use ultrakv_cache::{EntryClass, Now};
+
+use super::environment::{Full, Page, Store, World};
+use super::log::{Log, LogRecord};
+use super::machine::{Replica, Role};
+use super::message::{Effect, Event, Message, Proposal, Why};
+use super::prepared::List;
+use super::request::{Answer, Op};
+use super::stream::append;
+use super::types::{Change, Key, Ownership, Record, Seq, Stored, Version};
+use crate::Epoch;
+
+/// A response that has waited this long for the disks becomes [`Answer::Unknown`].
+const HELD_MS_MAX: u64 = 10_000;
+
+/// A restored slot numbers its writes from the wall-clock time, but from this at most: half of the range. Versions then differ
+/// even after a run that could not record its epoch.
+const FIRST_SEQ_MAX: u64 = 1 << 43;
+
+/// How far a replica's copy is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Mark {
+    committed: Seq,
+    is_complete: bool,
+}
+
+/// The logging of the store's contents, since it was last cleared.
+#[derive(Debug, Default)]
+struct Logging {
+    /// The log's position after the last record.
+    position: u64,
+    /// Whether writes go to the slot's copy, and not to the staged one.
+    is_complete: bool,
+    synced: Mark,
+    /// A mark that will be synced with a position.
+    pending: Option<(u64, Mark)>,
+}
+
+impl Logging {
+    /// Takes in the log's synced position, and returns whether more of this copy is on disk.
+    fn advance(&mut self, committed: Seq, synced: u64) -> bool {
+        let before = self.synced;
+        let present = Mark {
+            committed,
+            is_complete: self.is_complete,
+        };
+        if self.position <= synced {
+            (self.synced, self.pending) = (present, None);
+        } else {
+            if let Some((_, mark)) = self.pending.take_if(|(position, _)| *position <= synced) {
+                self.synced = mark;
+            }
+            self.pending.get_or_insert((self.position, present));
+        }
+        self.synced != before
+    }
+}
+
+/// The response to a committed write, which waits for the disks.
+#[derive(Debug)]
+struct Held {
+    seq: Seq,
+    since: Now,
+    ticket: u64,
+    answer: Answer,
+}
+
+/// A replica's state that concerns the log. Without one it keeps its default.
+#[derive(Debug, Default)]
+pub(super) struct Durability {
+    logging: Logging,
+    /// The open requests that wait for the disks, and whether each needs a log on every in-sync replica.
+    tickets: BTreeMap<u64, bool>,
+    held: VecDeque<Held>,
+    /// The last write that this owner acknowledged as being on disk.
+    pub(super) released: Seq,
+    /// The last epoch that is known to come from a proposal. In it, no log outside the in-sync set counts as current.
+    confirmed: Epoch,
+}
+
+impl Durability {
+    pub(super) fn is_idle(&self) -> bool {
+        self.tickets.is_empty()
+    }
+}
+
+/// A store whose changes are also logged.
+struct Logged<'a> {
+    store: &'a mut dyn Store,
+    log: &'a mut dyn Log,
+    slot: u16,
+    logging: Logging,
+    is_cleared: bool,
+}
+
+fn with_ttl(mut change: Change, convert: impl FnOnce(u64) -> u64) -> Change {
+    if let Change::Put { ttl_ms, .. } | Change::Expire { ttl_ms } = &mut change {
+        *ttl_ms = ttl_ms.map(convert);
+    }
+    change
+}
+
+/// Logs a write, and returns the log's position.
+fn log_write(log: &mut dyn Log, slot: u16, is_staged: bool, mut record: Record) -> u64 {
+    record.change = match record.change {
+        // It is not logged, but may replace an entry that is.
+        Change::Put {
+            class: EntryClass::Cached,
+            ..
+        } => Change::Delete,
+        change => with_ttl(change, |ms| ms.saturating_add(log.unix_ms())),
+    };
+    log.append(LogRecord::Write {
+        slot,
+        is_staged,
+        record,
+    })
+}
+
+impl Store for Logged<'_> {
+    fn get(&mut self, key: &Key) -> Option<Stored> {
+        self.store.get(key)
+    }
+
+    fn apply(
+        &mut self,
+        key: &Key,
+        change: &Change,
+        version: Version,
+        now: Now,
+    ) -> Result<(), Full> {
+        self.store.apply(key, change, version, now)?;
+        let record = Record {
+            version,
+            key: key.clone(),
+            change: change.clone(),
+        };
+        self.logging.position = log_write(self.log, self.slot, !self.logging.is_complete, record);
+        Ok(())
+    }
+
+    fn has_room(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
+        self.store.has_room(key, value_bytes, ahead_bytes)
+    }
+
+    fn room_bytes(&self) -> u64 {
+        self.store.room_bytes()
+    }
+
+    fn page(&mut self, after: Option<&Key>, bytes_max: usize, now: Now) -> Page {
+        self.store.page(after, bytes_max, now)
+    }
+
+    fn due(&mut self, now: Now, keys_max: usize) -> Vec<Key> {
+        self.store.due(now, keys_max)
+    }
+
+    /// The log keeps its complete copy, which may still have to restore the slot.
+    fn clear(&mut self) {
+        self.store.clear();
+        self.log.append(LogRecord::Unstage(self.slot));
+        (self.logging, self.is_cleared) = (Logging::default(), true);
+    }
+}
+
+impl Replica {
+    /// As [`Replica::handle`], on a node with a log. Use only one of the two for a replica. Before a restore is proposed, the
+    /// replica must have been told of the epoch without an owner.
+    pub fn handle_logged(
+        &mut self,
+        (slot, event): (u16, Event),
+        log: &mut dyn Log,
+        world: &mut World<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let first = effects.len();
+        self.preview((slot, &event), log, world, effects);
+        let mut store = Logged {
+            store: &mut *world.store,
+            log: &mut *log,
+            slot,
+            logging: std::mem::take(&mut self.durability.logging),
+            is_cleared: false,
+        };
+        let mut logged = World {
+            now: world.now,
+            store: &mut store,
+            tenure: &mut *world.tenure,
+            wish: world.wish,
+            rooms: &mut *world.rooms,
+        };
+        self.handle(event, &mut logged, effects);
+        let (mut logging, is_cleared) = (store.logging, store.is_cleared);
+        let is_whole = matches!(&self.role, Role::Joining(joining) if joining.is_whole());
+        if !logging.is_complete && (is_whole || self.is_member()) {
+            logging.is_complete = true;
+            logging.position = log.append(LogRecord::Complete(slot, self.epoch()));
+        }
+        let has_advanced = logging.advance(self.committed(), log.synced());
+        self.durability.logging = logging;
+        if has_advanced && !effects.iter().skip(first).any(is_ack) {
+            self.report(is_whole, world, effects);
+        }
+        let held = self.durability.held.len();
+        for effect in effects.split_off(first) {
+            effects.extend(self.screen(effect, world.now));
+        }
+        if self.durability.held.len() > held {
+            self.announce_commit(world.now, effects);
+        }
+        self.release_held(is_cleared, log, world.now, effects);
+    }
+
+    /// Whether it needs an [`Event::Tick`] when the log has synced more.
+    #[must_use]
+    pub const fn awaits_sync(&self) -> bool {
+        self.durability.logging.pending.is_some()
+    }
+
+    /// Logs the prepared writes, which the owner may have acknowledged already. The replica must handle no event afterwards.
+    pub fn log_prepared(&self, slot: u16, log: &mut dyn Log, now: Now) {
+        if self.durability.logging.is_complete {
+            for write in self.list.above(self.committed()) {
+                log_write(log, slot, false, write.record(now));
+            }
+        }
+    }
+
+    /// Notes what an event means for the log, before it is handled.
+    fn preview(
+        &mut self,
+        (slot, event): (u16, &Event),
+        log: &dyn Log,
+        world: &mut World<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let new = match event {
+            Event::Ownership(ownership)
+            | Event::Message {
+                message: Message::Sync { ownership, .. } | Message::Stale { ownership },
+                ..
+            } if ownership.epoch > self.epoch() => ownership,
+            Event::Requests(requests) => {
+                for request in requests {
+                    // A deletion always waits, or a power cut could undo it.
+                    let is_required = log.is_required(request.ticket);
+                    if is_required || matches!(request.op, Op::Delete { .. }) {
+                        self.durability.tickets.insert(request.ticket, is_required);
+                    }
+                }
+                return;
+            }
+            _ => return,
+        };
+        let known = self.ownership.as_ref();
+        let previous = known.filter(|known| known.epoch.0.saturating_add(1) == new.epoch.0);
+        // Every change that is not proposed removes a member.
+        let keeps_all = |old: &Ownership| old.in_sync.iter().all(|it| new.in_sync.contains(it));
+        if new.founded == new.epoch || previous.is_some_and(keeps_all) {
+            self.durability.confirmed = new.epoch;
+        }
+        let is_restored = |old: &Ownership| old.in_sync.is_empty() && old.founded == new.founded;
+        if previous.is_some_and(is_restored) && new.owner() == Some(self.me) {
+            self.ownership = Some(new.clone());
+            self.restore(log.copy(slot, new.founded), log.unix_ms(), world, effects);
+        }
+    }
+
+    /// Becomes the owner with the log's copy. If that does not fit, the replica fails, and the log keeps it for the next start.
+    fn restore(
+        &mut self,
+        copy: Option<Vec<Record>>,
+        unix_ms: u64,
+        world: &mut World<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.durability.logging.is_complete = copy.is_some();
+        self.list = List::after(Seq(unix_ms.min(FIRST_SEQ_MAX)));
+        self.is_wanted = false;
+        // Expired entries get a TTL of zero: they cannot be read, and their deletion reaches the log like any other.
+        let fits = copy.into_iter().flatten().all(|put| {
+            let change = with_ttl(put.change, |at| at.saturating_sub(unix_ms));
+            let applied = world.store.apply(&put.key, &change, put.version, world.now);
+            applied.is_ok()
+        });
+        if fits {
+            self.own(None, world.now, effects);
+        } else {
+            world.store.clear();
+            self.fail(effects);
+        }
+    }
+
+    /// Tells the owner that more is on disk.
+    fn report(&self, is_whole: bool, world: &World<'_>, effects: &mut Vec<Effect>) {
+        let is_following = matches!(self.role, Role::Follower { is_synced: true });
+        let owner = self.ownership.as_ref().and_then(Ownership::owner);
+        if let Some(owner) = owner.filter(|_| is_following || is_whole) {
+            self.ack(owner, self.epoch(), world, effects);
+        }
+    }
+
+    /// Limits an acknowledgement to what is on disk, and holds back a response that must wait for the disks.
+    fn screen(&mut self, mut effect: Effect, now: Now) -> Option<Effect> {
+        let durability = &mut self.durability;
+        match &mut effect {
+            Effect::Send {
+                message: Message::Ack { progress, .. },
+                ..
+            } => {
+                let synced = durability.logging.synced;
+                progress.committed = progress.committed.min(synced.committed);
+                progress.is_whole &= synced.is_complete;
+            }
+            Effect::Answer { ticket, answer } => {
+                if matches!(answer, Answer::Done { .. }) && durability.tickets.contains_key(ticket)
+                {
+                    durability.held.push_back(Held {
+                        seq: self.list.committed(),
+                        since: now,
+                        ticket: *ticket,
+                        answer: answer.clone(),
+                    });
+                    return None;
+                }
+                durability.tickets.remove(ticket);
+            }
+            Effect::Send { .. } | Effect::Propose(_) => {}
+        }
+        Some(effect)
+    }
+
+    /// Sends the commit point at once, because the others log only what they know to be committed.
+    fn announce_commit(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        let point = (self.epoch(), self.committed());
+        let Role::Owner(owner) = &mut self.role else {
+            return;
+        };
+        let owner = &mut **owner;
+        let joiners = owner.joiners.iter_mut();
+        let joiners = joiners.map(|(to, joiner)| (to, &mut joiner.peer));
+        for peer in owner.peers.iter_mut().chain(joiners) {
+            append(peer, point, std::iter::empty(), now, effects);
+        }
+    }
+
+    /// Sends the held responses whose writes are on every disk, and gives up on those that cannot get there.
+    fn release_held(
+        &mut self,
+        is_cleared: bool,
+        log: &dyn Log,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) {
+        let durability = &mut self.durability;
+        let (Role::Owner(owner), Some(ownership), false) =
+            (&mut self.role, &self.ownership, is_cleared)
+        else {
+            durability.released = Seq(0);
+            for Held { ticket, .. } in durability.held.drain(..) {
+                durability.tickets.remove(&ticket);
+                let answer = Answer::Unknown;
+                effects.push(Effect::Answer { ticket, answer });
+            }
+            return;
+        };
+        let joiners = owner.joiners.values().filter(|joiner| joiner.is_whole);
+        let others = owner.peers.values().chain(joiners.map(|it| &it.peer));
+        let own = durability.logging.synced.committed;
+        let synced = others.map(|peer| peer.committed).fold(own, Seq::min);
+        let is_confirmed = durability.confirmed == ownership.epoch;
+        let is_synced = |held: &Held| is_confirmed && held.seq <= synced;
+        let is_due = |held: &mut Held| is_synced(held) || now.since_ms(held.since) >= HELD_MS_MAX;
+        while let Some(held) = durability.held.pop_front_if(is_due) {
+            let ticket = held.ticket;
+            let is_required = durability.tickets.remove(&ticket) == Some(true);
+            let mut members = ownership.in_sync.iter();
+            let is_done = is_synced(&held) && (!is_required || members.all(|it| log.has_log(*it)));
+            let mut answer = Answer::Unknown;
+            if is_done {
+                (durability.released, answer) = (held.seq, held.answer);
+            } else if !owner.joiners.is_empty() {
+                // A joiner may be the cause, and a new epoch restarts its copy.
+                durability.confirmed = Epoch(0);
+            }
+            effects.push(Effect::Answer { ticket, answer });
+        }
+        if !is_confirmed && !durability.held.is_empty() && !owner.has_proposed() {
+            let proposal = Proposal {
+                epoch: ownership.epoch,
+                in_sync: ownership.in_sync.clone(),
+                why: Why::Renew,
+            };
+            owner.propose(proposal, now, effects);
+        }
+    }
+}
+
+const fn is_ack(effect: &Effect) -> bool {
+    matches!(
+        effect,
+        Effect::Send {
+            message: Message::Ack { .. },
+            ..
+        }
+    )
+}

@@ -1,0 +1,282 @@
+//! The records of a node's entry log, and the copies of slots that they add up to.
+//!
+//! The log has the committed `kept` entries of each slot. A joining replica writes to a *staged* copy, which replaces the previous
+//! one only when it is complete. Any prefix of the log therefore has only complete copies.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use ultrakv_wire::{BootId, DomainTag, Incarnation, NodeId};
+
+use super::types::{Change, Key, Record};
+use crate::Epoch;
+
+/// A node's entry log, as its replicas use it. No method waits for the disk.
+pub trait Log {
+    /// Appends a record, and returns the position that must be synced for it and all before it to be on disk.
+    fn append(&mut self, record: LogRecord) -> u64;
+
+    /// The position that is synced.
+    fn synced(&self) -> u64;
+
+    /// The wall-clock time.
+    fn unix_ms(&self) -> u64;
+
+    /// See [`LogImage::copy`].
+    fn copy(&self, slot: u16, founded: Epoch) -> Option<Vec<Record>>;
+
+    /// Whether a request asks for `ack=disk`.
+    fn is_required(&self, ticket: u64) -> bool;
+
+    /// Whether a replica's node has a log.
+    fn has_log(&self, member: Incarnation) -> bool;
+}
+
+/// One record of the log. Files hold its MessagePack encoding, which must never change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LogRecord {
+    /// The log starts empty, with this id, for this member or for a standalone node.
+    Start(BootId, Option<NodeId>),
+    /// The node may use epochs up to this one.
+    Reserve(Epoch),
+    /// A committed write.
+    Write {
+        /// Its slot.
+        slot: u16,
+        /// Whether it is for the staged copy.
+        is_staged: bool,
+        /// The write. Its TTL counts from the Unix epoch.
+        record: Record,
+    },
+    /// A slot's staged copy is discarded.
+    Unstage(u16),
+    /// A slot's staged copy is complete at this epoch, and replaces the previous copy.
+    Complete(u16, Epoch),
+    /// A slot's copy is discarded.
+    Discard(u16),
+}
+
+/// The last put of each key.
+type Entries = Arc<BTreeMap<Key, Record>>;
+
+/// The result of a log's records. It shares values with the entry table, and a clone shares whole slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogImage {
+    start: Option<(BootId, Option<NodeId>)>,
+    reserved: Epoch,
+    copies: BTreeMap<u16, (Epoch, Entries)>,
+    staged: BTreeMap<u16, Entries>,
+}
+
+impl LogImage {
+    /// Applies a record, and returns whether it must be written. Others changed nothing.
+    pub fn apply(&mut self, record: &LogRecord) -> bool {
+        match *record {
+            LogRecord::Start(id, node) => {
+                self.start = Some((id, node));
+                self.copies.clear();
+                self.staged.clear();
+                true
+            }
+            LogRecord::Reserve(epoch) => {
+                let is_higher = epoch > self.reserved;
+                self.reserved = self.reserved.max(epoch);
+                is_higher
+            }
+            LogRecord::Write {
+                slot,
+                is_staged: true,
+                ref record,
+            } => write(self.staged.entry(slot).or_default(), record),
+            LogRecord::Write {
+                slot, ref record, ..
+            } => {
+                let copy = self.copies.get_mut(&slot);
+                copy.is_some_and(|(_, entries)| write(entries, record))
+            }
+            LogRecord::Unstage(slot) => self.staged.remove(&slot).is_some(),
+            LogRecord::Complete(slot, epoch) => {
+                let entries = self.staged.remove(&slot).unwrap_or_default();
+                self.copies.insert(slot, (epoch, entries));
+                true
+            }
+            LogRecord::Discard(slot) => self.copies.remove(&slot).is_some(),
+        }
+    }
+
+    /// The shortest log with this result.
+    pub fn records(&self) -> impl Iterator<Item = LogRecord> + '_ {
+        let start = self.start.map(|(id, node)| LogRecord::Start(id, node));
+        let copies = self.copies.iter().flat_map(|(slot, (epoch, entries))| {
+            staging(*slot, entries).chain([LogRecord::Complete(*slot, *epoch)])
+        });
+        let staged = self.staged.iter();
+        let staged = staged.flat_map(|(slot, entries)| staging(*slot, entries));
+        let head = start.into_iter().chain([LogRecord::Reserve(self.reserved)]);
+        head.chain(copies).chain(staged)
+    }
+
+    /// The log's id, if it belongs to this member, or with `None` to a standalone node.
+    #[must_use]
+    pub fn id(&self, node: Option<NodeId>) -> Option<BootId> {
+        let (id, owner) = self.start?;
+        (owner == node).then_some(id)
+    }
+
+    /// The highest epoch that was reserved.
+    #[must_use]
+    pub const fn reserved(&self) -> Epoch {
+        self.reserved
+    }
+
+    /// The entries of a slot; `None` if there is no copy from after its founding.
+    #[must_use]
+    pub fn copy(&self, slot: u16, founded: Epoch) -> Option<Vec<Record>> {
+        let (completed, entries) = self.copies.get(&slot)?;
+        (*completed >= founded).then(|| entries.values().cloned().collect())
+    }
+
+    /// The epoch at which the copy of a slot was completed, if there is one.
+    #[must_use]
+    pub fn completed(&self, slot: u16) -> Option<Epoch> {
+        self.copies.get(&slot).map(|(epoch, _)| *epoch)
+    }
+
+    /// The records that delete a domain's entries from the copy of a slot.
+    #[must_use]
+    pub fn purge(&self, slot: u16, tag: DomainTag) -> Vec<LogRecord> {
+        let Some((_, entries)) = self.copies.get(&slot) else {
+            return Vec::new();
+        };
+        let mut first = Key {
+            domain: [0; 32],
+            name: Arc::default(),
+        };
+        let (prefix, _) = first.domain.split_at_mut(tag.0.len());
+        prefix.copy_from_slice(&tag.0);
+        let range = entries.range(first..);
+        let range = range.take_while(|(key, _)| key.tag() == tag);
+        let deletions = range.map(|(_, put)| LogRecord::Write {
+            slot,
+            is_staged: false,
+            record: Record {
+                change: Change::Delete,
+                ..put.clone()
+            },
+        });
+        deletions.collect()
+    }
+}
+
+fn staging(slot: u16, entries: &Entries) -> impl Iterator<Item = LogRecord> + '_ {
+    entries.values().map(move |record| LogRecord::Write {
+        slot,
+        is_staged: true,
+        record: record.clone(),
+    })
+}
+
+/// Applies a write, and returns whether it had an effect.
+fn write(entries: &mut Entries, record: &Record) -> bool {
+    let key = &record.key;
+    match record.change {
+        Change::Put { .. } => {
+            Arc::make_mut(entries).insert(key.clone(), record.clone());
+        }
+        _ if !entries.contains_key(key) => return false,
+        Change::Delete => {
+            Arc::make_mut(entries).remove(key);
+        }
+        Change::Expire { ttl_ms: expiry } => {
+            let put = Arc::make_mut(entries).get_mut(key);
+            if let Some(Change::Put { ttl_ms, .. }) = put.map(|put| &mut put.change) {
+                *ttl_ms = expiry;
+            }
+        }
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use ultrakv_cache::EntryClass;
+
+    use super::super::types::Version;
+    use super::*;
+
+    fn record(tag: u8, change: Change) -> Record {
+        let key = Key {
+            domain: [tag; 32],
+            name: Arc::from(&b"name"[..]),
+        };
+        Record {
+            version: Version(9),
+            key,
+            change,
+        }
+    }
+
+    fn put(tag: u8, ttl_ms: Option<u64>) -> Record {
+        let change = Change::Put {
+            value: Arc::from(&b"value"[..]),
+            class: EntryClass::Kept,
+            ttl_ms,
+        };
+        record(tag, change)
+    }
+
+    /// One record of each kind. They leave a copy of slot 5, and an incomplete one that is staged.
+    fn log() -> Vec<LogRecord> {
+        let write = |is_staged, record| LogRecord::Write {
+            slot: 5,
+            is_staged,
+            record,
+        };
+        vec![
+            LogRecord::Start(BootId::from_u128(1), Some(NodeId::from_u128(2))),
+            LogRecord::Reserve(Epoch(3)),
+            write(true, put(9, None)),
+            LogRecord::Unstage(5),
+            write(true, put(1, None)),
+            write(true, put(2, None)),
+            LogRecord::Complete(5, Epoch(4)),
+            write(false, put(3, None)),
+            write(false, record(2, Change::Delete)),
+            write(false, record(1, Change::Expire { ttl_ms: Some(7) })),
+            write(true, put(8, None)),
+            LogRecord::Complete(6, Epoch(4)),
+            LogRecord::Discard(6),
+        ]
+    }
+
+    fn image(records: impl IntoIterator<Item = LogRecord>) -> LogImage {
+        let mut image = LogImage::default();
+        for record in records {
+            assert!(image.apply(&record), "{record:?}");
+        }
+        image
+    }
+
+    #[test]
+    fn only_complete_copies_count_and_compaction_keeps_the_result() {
+        let mut found = image(log());
+        assert_eq!(image(found.records()), found);
+        let entries = vec![put(1, Some(7)), put(3, None)];
+        assert_eq!(found.copy(5, Epoch(4)), Some(entries));
+        assert_eq!((found.copy(5, Epoch(5)), found.completed(6)), (None, None));
+        for deletion in found.purge(5, DomainTag([1; 16])) {
+            found.apply(&deletion);
+        }
+        assert_eq!(found.copy(5, Epoch(1)), Some(vec![put(3, None)]));
+    }
+
+    #[test]
+    fn version_1_is_encoded_as_its_golden_file() {
+        let bytes = rmp_serde::to_vec(&log()).unwrap();
+        std::fs::write("src/replica/log-v1.bin", &bytes).unwrap(); // BOOTSTRAP
+        assert_eq!(bytes, include_bytes!("log-v1.bin"));
+        let decoded: Vec<LogRecord> = rmp_serde::from_slice(&bytes).unwrap();
+        assert_eq!(decoded, log());
+    }
+}
