@@ -23,7 +23,7 @@ use ultrakv_wire::NodeId;
 use crate::admin::report::ReportSource;
 use crate::block::{Ack, BlockRouter, Exists};
 use crate::domains::UnknownService;
-use crate::entry::{EntryError, EntryFound, EntryOptions, EntryRouter};
+use crate::entry::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter};
 use crate::membership::{Phase, ReconcilerShared};
 use crate::rate::Rates;
 use crate::start::control::ControlRuntime;
@@ -300,6 +300,24 @@ impl ClusterHandle {
             .await
     }
 
+    /// The entries, with writes that are acknowledged like this.
+    #[must_use]
+    pub fn entries(&self, ack: EntryAck) -> EntryRouter {
+        self.inner.entries.with_ack(ack)
+    }
+
+    /// [`EntryAck::Disk`] if every member has an entry log, and otherwise [`EntryAck::All`].
+    #[must_use]
+    pub fn strongest_entry_ack(&self) -> EntryAck {
+        let view = self.inner.directed.consensus.view();
+        let mut members = view.members().present().peekable();
+        if members.peek().is_some() && members.all(|(node, _)| view.entry_log(node).is_some()) {
+            EntryAck::Disk
+        } else {
+            EntryAck::All
+        }
+    }
+
     /// An entry.
     ///
     /// # Errors
@@ -468,7 +486,7 @@ impl ClusterHandle {
         }
     }
 
-    /// Ends consensus and the lanes on this node, after its doors are closed and before its actors stop.
+    /// Ends consensus and the lanes on this node and syncs its entry log, after its doors are closed and before its actors stop.
     pub async fn shut_down(&self, deadline: Deadline) {
         let directed = &self.inner.directed;
         self.inner.tenures.shutdown().await;
@@ -477,6 +495,7 @@ impl ClusterHandle {
             lanes.quic.close(deadline).await;
             lanes.bulk.close(deadline).await;
         }
+        directed.host.close_log().await;
     }
 }
 

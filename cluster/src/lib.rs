@@ -48,7 +48,7 @@ pub use admin::status::{
     Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,
 };
 pub use domains::UnknownService;
-pub use entry::{EntryError, EntryFound, EntryOptions, EntryRefusal, OnlyIf};
+pub use entry::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal, OnlyIf};
 pub use handle::ClusterHandle;
 pub use metadata::{JobId, JobState, QuotaRecord, TokenDigest, TokenRecord};
 pub use rate::{Allowance, ClientKey, crowd};

@@ -7,6 +7,7 @@
 
 mod bootstrap;
 mod disk;
+mod entry_log;
 mod join;
 pub(crate) mod layout;
 mod pins;
@@ -262,6 +263,7 @@ impl Reconciler {
     /// What the host is told: everything once and after a change of the members, else what changed.
     async fn follow_slots(&mut self, view: &View) {
         let directed = &self.directed;
+        directed.host.set_view(view);
         let members = view.members();
         let mine = members
             .get(directed.me)
@@ -327,7 +329,11 @@ impl Reconciler {
         if matches!(me.state, MemberState::Left) {
             return true;
         }
-        let mut commands = Vec::new();
+        let mut commands = directed.entry_log_commands(view).await;
+        if !commands.is_empty() {
+            directed.propose(commands).await;
+            return false;
+        }
         let lives = directed.host.lives().borrow().clone();
         for (shard, life) in (0_u16..).zip(&lives) {
             if let Some(boot) = life
@@ -393,7 +399,7 @@ impl Reconciler {
         };
         let mine = view.slots().counts().get(&directed.me);
         let holds_slots = mine.is_some_and(|counts| counts.owned + counts.following > 0);
-        if holds_slots {
+        if holds_slots || view.awaits_log(directed.me) {
             return;
         }
         let progress = mover.progress();

@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use ultrakv_actors::{ChildSpec, EntropyError, Node, StartError};
+use ultrakv_actors::{ChildSpec, Disk, EntropyError, Node, StartError};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
 use ultrakv_cluster_protocol::metadata::{
     Addresses, COMMANDS_VERSION, MemberCapacity, MemberJoin, VersionRange,
@@ -35,7 +35,7 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::admin::report::ReportSource;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports};
-use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, Tenured};
+use crate::entry::{EntryHost, EntryLog, EntryRouter, HostLinks, HostPlan, Tenured};
 use crate::handle::{ClusterHandle, Inner};
 use crate::membership;
 use crate::membership::layout::ClusterView;
@@ -158,6 +158,8 @@ pub(crate) async fn start(
     } = agree(&plan, node, &desks).await?;
     let proposals = Arc::new(SlotProposals::default());
     let host = entry_host(&plan, node, &outside, &proposals, &tenures);
+    let disk = find_disk(&plan, node)?;
+    open_entry_log(&plan, node, (outside.me, &host), &disk).await?;
     if !host.admit() {
         return Err(ClusterStartError::Occupied);
     }
@@ -183,7 +185,7 @@ pub(crate) async fn start(
     let cluster_name = outside.cluster_name.as_ref().map(ToString::to_string);
     let directed = Arc::new(ReconcilerShared {
         mesh,
-        disk: find_disk(&plan, node)?,
+        disk,
         ..directed(&plan, node, outside, host, surroundings, mover)
     });
     let _ = desks.backup.set(Arc::downgrade(&directed));
@@ -223,6 +225,12 @@ fn branch(
         proposing(&directed.consensus, proposals),
         rebalancing::child(plan, node, directed),
     ];
+    if let Some(log) = directed.host.log() {
+        let (host, log) = (directed.host.clone(), Arc::clone(log));
+        children.push(duty("entry_log", "EntryLogActor", move || {
+            host.clone().write_log(Arc::clone(&log))
+        }));
+    }
     // Only where there are others is anybody told of blocks.
     if directed.mover.is_some() {
         children.push(parts.reporting());
@@ -240,6 +248,27 @@ fn find_disk(plan: &ClusterPlan, node: &Node) -> Result<FoundDisk, ClusterStartE
         path: data.map(Path::to_owned).unwrap_or_default(),
         source,
     })
+}
+
+/// Loads the entry log of a node that has a disk tier.
+async fn open_entry_log(
+    plan: &ClusterPlan,
+    node: &Node,
+    (me, host): (NodeId, &EntryHost),
+    found: &FoundDisk,
+) -> Result<(), ClusterStartError> {
+    let Some(journal) = node.cache().disk().map(Disk::journal) else {
+        return Ok(());
+    };
+    let member = plan.member.as_ref().map(|_| me);
+    let (is_kept, boot) = (member.is_some() || found.has_secrets(), node.boot_id());
+    let open = tokio::task::spawn_blocking(move || EntryLog::open(journal, member, is_kept, boot));
+    let opened = open.await.map_err(|_| ClusterStartError::Panicked)?;
+    host.set_log(opened.map_err(|source| ClusterStartError::Data {
+        path: Path::new("<persistence.path>").join("entries"),
+        source,
+    })?);
+    Ok(())
 }
 
 /// The control plane of a node: its threads, network, Raft, tenures and rate limiter.

@@ -176,8 +176,8 @@ impl Persistence {
     };
     const BLOCKS: Self = Self {
         durable: false,
-        detail: "domain secrets and evicted blocks are on disk, and a clean stop writes the other blocks; \
-                 entries live in memory",
+        detail: "domain secrets, kept entries and evicted blocks are on disk, and a clean stop writes the \
+                 other blocks",
     };
     const METADATA: Self = Self {
         durable: false,

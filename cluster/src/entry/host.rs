@@ -16,6 +16,7 @@
 //! never created has acknowledged no write, so there was none while it was in sync.
 
 mod extension;
+mod log;
 mod note;
 mod pace;
 mod replies;
@@ -26,8 +27,10 @@ mod sweep;
 mod telemetry;
 mod tenure;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+pub(crate) use self::log::EntryLog;
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
 use extension::{ExtensionMsg, ShardExtension};
@@ -40,11 +43,13 @@ use ultrakv_actors::{
 };
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::Epoch;
+use ultrakv_cluster_protocol::metadata::View;
 use ultrakv_cluster_protocol::replica::{Answer, Haste, Proposal, Request, Timing};
 use ultrakv_cluster_transport::peer::{Callers, Parcel};
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::{Incarnation, NodeId};
 
+use super::EntryAck;
 use crate::throttle::Throttle;
 
 /// How a node hosts slots.
@@ -80,6 +85,9 @@ pub trait Proposer: Send + Sync + 'static {
 
     /// Asks for a slot that nobody holds, at this epoch.
     fn claim_slot(&self, slot: u16, epoch: Epoch, member: Incarnation);
+
+    /// Asks to restore a slot that nobody holds from this node's entry log, at this epoch.
+    fn restore_slot(&self, _slot: u16, _epoch: Epoch, _member: Incarnation) {}
 }
 
 /// Whether this node may serve as owner.
@@ -117,6 +125,9 @@ pub(super) struct Shared {
     pub(super) plan: HostPlan,
     pub(super) links: HostLinks,
     pub(super) words: SlotStates,
+    /// The latest metadata, for what it says about entry logs.
+    pub(super) view: ArcSwap<View>,
+    log: OnceLock<Arc<EntryLog>>,
     /// The shard of each slot.
     shards: Vec<usize>,
     ports: Vec<GuestPort>,
@@ -148,6 +159,8 @@ impl EntryHost {
         Self {
             shared: Arc::new(Shared {
                 words: SlotStates::new(ports.len()),
+                view: ArcSwap::default(),
+                log: OnceLock::new(),
                 plan,
                 links,
                 shards,
@@ -334,7 +347,7 @@ impl Shared {
     pub(super) async fn ask(
         &self,
         slot: u16,
-        request: Request,
+        (request, ack): (Request, EntryAck),
         payload_bytes: usize,
         deadline: Deadline,
     ) -> Result<Answer, SubmitError> {
@@ -343,12 +356,17 @@ impl Shared {
         if deadline.passed(self.links.clock.now()) {
             return Err(SubmitError::Unsent(RequestError::Deadline));
         }
+        if ack == EntryAck::Disk && self.log.get().is_none() {
+            // The sender's metadata is behind. It retries, and then refuses the write itself.
+            return Err(SubmitError::Unsent(RequestError::Stopped));
+        }
         let bytes = u64::try_from(payload_bytes).unwrap_or(u64::MAX);
         let permit = port.request(bytes).map_err(SubmitError::Unsent)?;
         let (reply, answer) = oneshot::channel();
         let told = ExtensionMsg::Ask {
             slot,
             request,
+            ack,
             deadline,
             is_for_a_client: trace::is_for_a_client(),
             reply,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::{Histogram, counter, histogram};
-pub use request::{EntryError, EntryFound, EntryOptions, EntryRefusal};
+pub use request::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::telemetry::ROUTE;
 use ultrakv_actors::{Domain, RequestError, telemetry};
@@ -52,6 +52,7 @@ const MALFORMED: &str = "entry_malformed";
 #[derive(Clone)]
 pub struct EntryRouter {
     inner: Arc<Inner>,
+    ack: EntryAck,
 }
 
 struct Inner {
@@ -132,7 +133,15 @@ impl EntryRouter {
                 },
                 jitter: AtomicU64::new(0),
             }),
+            ack: EntryAck::All,
         }
+    }
+
+    /// The same router, with writes that are acknowledged like this.
+    #[must_use]
+    pub fn with_ack(&self, ack: EntryAck) -> Self {
+        let inner = Arc::clone(&self.inner);
+        Self { inner, ack }
     }
 
     /// An entry.
@@ -234,7 +243,7 @@ impl EntryRouter {
                 "compare the versions of both nodes",
             )
         })?;
-        let is_read = request.op == Op::Get;
+        let is_read = request.0.op == Op::Get;
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
         let bytes = parcel.payload.len();
         let asked = self.inner.shared.ask(slot, request, bytes, deadline).await;
@@ -291,7 +300,11 @@ impl EntryRouter {
         let is_read = op == Op::Get;
         let patience = Duration::from_millis(inner.shared.plan.unserved_ms_max);
         let give_up = deadline.min(inner.clock.deadline(patience));
+        let ack = if is_read { EntryAck::All } else { self.ack };
         for attempt in 0_u32.. {
+            if inner.lacks_disk(slot, &op, ack) {
+                return Err(EntryRefusal::DiskUnavailable.into());
+            }
             let word = inner.shared.words.get(slot);
             let request = Request {
                 ticket: 0,
@@ -300,7 +313,7 @@ impl EntryRouter {
                 op: op.clone(),
             };
             let cause = match inner
-                .attempt(slot, word.as_deref(), request, deadline)
+                .attempt(slot, word.as_deref(), (request, ack), deadline)
                 .await
             {
                 Attempt::Answered(answer) => match concluded(answer) {
@@ -332,11 +345,29 @@ impl EntryRouter {
 }
 
 impl Inner {
+    /// Whether a write would wait for an entry log that is missing or failing.
+    fn lacks_disk(&self, slot: u16, op: &Op, ack: EntryAck) -> bool {
+        let is_required = ack == EntryAck::Disk;
+        if !is_required && !matches!(op, Op::Delete { .. }) {
+            return false;
+        }
+        let view = self.shared.view.load();
+        let lacks = |member: &Incarnation| {
+            let log = view.entry_log(member.node);
+            log.map_or(is_required, |log| log.is_failing)
+        };
+        // An older owner would ignore `ack=disk`. Once any log is registered, there is none.
+        let mut members = view.members().present();
+        let is_unknown = is_required && members.all(|(node, _)| view.entry_log(node).is_none());
+        let record = view.slots().get(slot);
+        is_unknown || record.is_some_and(|record| record.ownership.in_sync.iter().any(lacks))
+    }
+
     async fn attempt(
         &self,
         slot: u16,
         word: Option<&SlotWord>,
-        request: Request,
+        request: (Request, EntryAck),
         deadline: Deadline,
     ) -> Attempt {
         let owner = word.and_then(|word| word.ownership.owner());
@@ -349,8 +380,8 @@ impl Inner {
         }
     }
 
-    async fn here(&self, slot: u16, request: Request, deadline: Deadline) -> Attempt {
-        let payload_bytes = match &request.op {
+    async fn here(&self, slot: u16, request: (Request, EntryAck), deadline: Deadline) -> Attempt {
+        let payload_bytes = match &request.0.op {
             Op::Put { value, .. } => value.len(),
             Op::Get | Op::Delete { .. } | Op::Touch { .. } => 0,
         };
@@ -370,7 +401,7 @@ impl Inner {
         &self,
         slot: u16,
         owner: Incarnation,
-        request: &Request,
+        (request, ack): &(Request, EntryAck),
         deadline: Deadline,
     ) -> Attempt {
         let left = self.clock.remaining(deadline);
@@ -378,7 +409,7 @@ impl Inner {
             return Attempt::Failed(RequestError::Deadline.into());
         }
         let wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-        let Ok(parcel) = wire::ask(slot, wait_ms, request) else {
+        let Ok(parcel) = wire::ask(slot, wait_ms, request, *ack) else {
             return Attempt::Failed(EntryError::Unavailable);
         };
         let call = self.shared.links.callers.call(owner.node, parcel, deadline);

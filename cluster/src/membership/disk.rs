@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{CacheHandle, Deadline, Disk};
 use ultrakv_cache::BlockAddress;
@@ -20,6 +21,8 @@ use super::{Reconciler, ReconcilerShared};
 
 /// The time for one step; a failed one is repeated by a later turn.
 const STEP: Duration = Duration::from_secs(10);
+/// The time that a turn waits for the secrets to be saved.
+const SECRETS_WITHIN: Duration = Duration::from_secs(5);
 /// Blocks that one message to the shards removes.
 const REMOVE_BLOCKS_MAX: usize = 1_024;
 
@@ -44,23 +47,37 @@ pub(crate) struct FoundDisk {
     saved: DiskState,
     /// If it differs from the saved one, the member ran without this folder, whose blocks may have been deleted meanwhile.
     token: Option<String>,
+    /// Whether the last attempt of this run left a state file; `None` before the first.
+    is_saved: Mutex<Option<bool>>,
 }
 
 impl FoundDisk {
+    /// Whether a standalone node has the secrets of its last run, without which its entries cannot be named.
+    pub(crate) fn has_secrets(&self) -> bool {
+        !self.saved.domains.is_empty()
+    }
+
     /// Reads the saved state, and keeps a member's token only if its disk tier has the same. Blocks.
     pub(crate) fn read(cache: &CacheHandle, data: Option<&Path>, boot: BootId) -> io::Result<Self> {
         let bytes = cache.disk().and_then(Disk::saved_state);
         let saved = bytes.and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
         let saved: DiskState = saved.unwrap_or_default();
         let Some(path) = data.map(|data| data.join(TOKEN_FILE)) else {
-            return Ok(Self { saved, token: None });
+            return Ok(Self {
+                saved,
+                ..Self::default()
+            });
         };
         let mut token = fs::read_to_string(&path).ok();
         if token != saved.token || token.is_none() && cache.disk().is_some() {
             fs::write(&path, token.insert(boot.to_string()))?;
             fs::File::open(&path)?.sync_all()?;
         }
-        Ok(Self { saved, token })
+        Ok(Self {
+            saved,
+            token,
+            ..Self::default()
+        })
     }
 }
 
@@ -129,7 +146,33 @@ impl ReconcilerShared {
                 .extend(keyring.restored().map(|keys| (sharing.clone(), keys)));
         }
         let state = rmp_serde::to_vec(&state);
-        disk.save_state(state.unwrap_or_default(), deadline).await
+        let is_safe = disk.save_state(state.unwrap_or_default(), deadline).await;
+        let disk = disk.clone();
+        let read_back = move || is_safe && disk.saved_state().is_some();
+        let read_back = tokio::task::spawn_blocking(read_back);
+        let read_back = tokio::time::timeout(self.clock.remaining(deadline), read_back).await;
+        *self.disk.is_saved.lock() = Some(matches!(read_back, Ok(Ok(true))));
+        is_safe
+    }
+
+    /// Saves a standalone node's domain secrets unless they are on disk, and returns whether they are. Members have them in Raft.
+    pub(super) async fn save_secrets(&self, view: &View) -> bool {
+        let services = view.services();
+        // Saving earlier would drop the secrets of those that are missing.
+        let are_all_set = self.services.keys().all(|it| services.find(it).is_some());
+        if self.lanes.is_some() || !are_all_set {
+            return true;
+        }
+        let is_saved = || {
+            let mut sharings = services.iter().map(|(_, sharing, _)| sharing);
+            let is_saved = *self.disk.is_saved.lock();
+            is_saved.unwrap_or_else(|| sharings.all(|it| self.saved_domain(it).is_some()))
+        };
+        if !is_saved() {
+            let deadline = self.clock.deadline(SECRETS_WITHIN);
+            self.save_disk_state(deadline).await;
+        }
+        is_saved()
     }
 
     async fn catch_up(&self, missed: Option<MissedDeletions>) {

@@ -154,6 +154,15 @@ impl Proposer for SlotProposals {
         };
         self.put(slot, Command::SlotClaim(claim), Haste::Now);
     }
+
+    fn restore_slot(&self, slot: u16, epoch: Epoch, member: Incarnation) {
+        let claim = SlotClaim {
+            slot,
+            epoch,
+            member,
+        };
+        self.put(slot, Command::SlotRestore(claim), Haste::Now);
+    }
 }
 
 /// Has batches of the directory agreed on.

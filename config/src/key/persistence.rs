@@ -10,7 +10,7 @@ pub(super) const KEYS: &[Key] = &[
         "persistence.enabled",
         Kind::Flag,
         persistence.enabled,
-        "Write evicted blocks to disk, and keep blocks across restarts."
+        "Write evicted blocks to disk, and keep blocks and entries across restarts."
     ),
     setting!(
         "persistence.path",

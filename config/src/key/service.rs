@@ -182,6 +182,12 @@ const KEYS: &[ServiceKey] = &[
         webhook,
         "Outbound target, with a secret_file, to notify when a task ends."
     ),
+    setting!(
+        "ack",
+        Kind::Choice(&["all", "disk"]),
+        ack,
+        "Default acknowledgement of entry writes: all (in memory) or disk."
+    ),
 ];
 
 /// All of them.

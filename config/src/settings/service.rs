@@ -46,6 +46,8 @@ pub struct ServiceSettings {
     pub deny: Vec<IpNet>,
     /// The target that is told of each of its tasks that ends.
     pub webhook: Option<String>,
+    /// When its writes of entries are acknowledged, by name, where a request does not say.
+    pub ack: Option<String>,
     /// What it can be asked at a door of its own; nothing for a caller of the other doors.
     pub profile: Option<Arc<Profile>>,
 }

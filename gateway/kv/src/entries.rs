@@ -7,7 +7,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::EntryClass;
-use ultrakv_cluster::{EntryFound, EntryOptions, OnlyIf};
+use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, OnlyIf};
+use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Body, Params};
 use ultrakv_gateway_core::limits::AnswerBy;
 use ultrakv_gateway_core::problem::Problem;
@@ -49,6 +50,32 @@ impl From<Class> for EntryClass {
     }
 }
 
+/// When a write is acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum Ack {
+    /// When every copy has it in memory.
+    All,
+    /// When every copy has synced it to disk.
+    Disk,
+}
+
+/// What a request asks for, or else the default of the caller's service.
+fn ack(asked: Option<Ack>, state: &KvState, caller: &Caller) -> EntryAck {
+    let service = state.settings.services.get(&caller.service);
+    let default = service.and_then(|service| service.ack.as_deref());
+    match (asked, default) {
+        (Some(Ack::Disk), _) | (None, Some("disk")) => EntryAck::Disk,
+        _ => EntryAck::All,
+    }
+}
+
+/// How an entry is to be deleted.
+#[derive(Debug, Clone, Default, Deserialize)]
+struct DeleteParams {
+    ack: Option<Ack>,
+}
+
 /// How an entry is to be kept.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -57,6 +84,8 @@ struct PutParams {
     class: Option<Class>,
     /// The entry is gone after this time; never when absent.
     ttl_ms: Option<u64>,
+    /// The service's default when absent.
+    ack: Option<Ack>,
 }
 
 /// The result of a write.
@@ -149,6 +178,7 @@ async fn get_entry(
         ("if-none-match" = Option<String>, Header, description = "`*`."),
         ("class" = inline(Option<Class>), Query, description = "`kept` (default) is never evicted; `cached` can be."),
         ("ttl_ms" = Option<u64>, Query, description = "TTL of the entry. Default: none."),
+        ("ack" = inline(Option<Ack>), Query, description = "`all`, or `disk` to wait for the disk of every copy. Default: the service's `ack`, else `all`."),
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The value; it may be empty."),
     responses(
@@ -158,7 +188,7 @@ async fn get_entry(
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 412, description = "The precondition failed; nothing changed. `etag` is the stored version.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 507, description = "The entry quota is filled by `kept` entries.",
+        (status = 507, description = "The entry quota is filled by `kept` entries, or a copy has no working disk for `ack=disk`.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]
@@ -168,16 +198,25 @@ async fn put_entry(
     Name(name): Name,
     AnswerBy(deadline): AnswerBy,
     Params(params): Params<PutParams>,
-    (headers, body): (HeaderMap, Body),
+    (caller, headers, body): (Caller, HeaderMap, Body),
 ) -> Result<Response, Problem> {
+    let ack = match (params.class, params.ack) {
+        (Some(Class::Cached), Some(Ack::Disk)) => {
+            let message = "`cached` entries are not written to disk";
+            let problem = Problem::bad_request("ack_invalid", message);
+            return Err(problem.hint("omit `ack`, or use `class=kept`").param("ack"));
+        }
+        (Some(Class::Cached), _) => EntryAck::All,
+        (_, asked) => ack(asked, &state, &caller),
+    };
     let options = EntryOptions {
         class: params.class.unwrap_or_default().into(),
         ttl_ms: params.ttl_ms,
         only_if: condition(&headers)?,
     };
-    let cluster = &state.cluster;
+    let entries = state.cluster.entries(ack);
     let value = body.bytes.clone();
-    let put = cluster.entry_put(&domain, name.as_bytes(), value, options, deadline);
+    let put = entries.put(&domain, name.as_bytes(), value, options, deadline);
     let version = put.await?;
     let mut response = axum::Json(EntryPutAnswer { version }).into_response();
     if let Some(tag) = tag(version) {
@@ -195,8 +234,11 @@ async fn put_entry(
         ("key" = String, Path, description = "The entry's name: 1 to 512 bytes of UTF-8, percent-encoded."),
         ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
         ("if-match" = Option<String>, Header, description = "`*`, or the version in quotes."),
+        ("ack" = inline(Option<Ack>), Query, description = "`all`, or `disk` to wait for the disk of every copy. Default: the service's `ack`, else `all`."),
     ),
     responses(
+        (status = 507, description = "A copy has no working disk.",
+            content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 200, description = "Deleted, or it did not exist.", body = EntryDeleteAnswer),
         (status = 409, description = "The service's cache was cleared during the request.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
@@ -209,11 +251,12 @@ async fn delete_entry(
     Scope(domain): Scope,
     Name(name): Name,
     AnswerBy(deadline): AnswerBy,
-    headers: HeaderMap,
+    Params(params): Params<DeleteParams>,
+    (caller, headers): (Caller, HeaderMap),
 ) -> Result<axum::Json<EntryDeleteAnswer>, Problem> {
     let only_if = condition(&headers)?;
-    let cluster = &state.cluster;
-    let delete = cluster.entry_delete(&domain, name.as_bytes(), only_if, deadline);
+    let entries = state.cluster.entries(ack(params.ack, &state, &caller));
+    let delete = entries.delete(&domain, name.as_bytes(), only_if, deadline);
     Ok(axum::Json(EntryDeleteAnswer {
         deleted: delete.await?,
     }))

@@ -4,6 +4,8 @@
 //! responses and outgoing messages are sent at the end of the step.
 
 pub(super) mod export;
+mod disk;
+mod purge;
 #[cfg(test)]
 mod tests;
 
@@ -34,7 +36,7 @@ use super::store::BoxStore;
 use super::sweep::Sweep;
 use super::telemetry::{PROPOSALS, ReplicaMetrics, label};
 use super::tenure::SlotTenure;
-use crate::entry::ticks;
+use crate::entry::{EntryAck, ticks};
 
 /// Slots whose news are heard in one turn. A replica that becomes owner tells all others, which takes some microseconds, and the
 /// death of a node is news of thousands: blocks are read in between.
@@ -73,6 +75,7 @@ pub(super) enum ExtensionMsg {
     Ask {
         slot: u16,
         request: Request,
+        ack: EntryAck,
         deadline: Deadline,
         is_for_a_client: bool,
         reply: oneshot::Sender<Answer>,
@@ -86,6 +89,8 @@ pub(super) enum ExtensionMsg {
         tag: DomainTag,
         reply: oneshot::Sender<u64>,
     },
+    /// The node stops, and is about to sync its entry log for the last time.
+    Close(oneshot::Sender<()>),
 }
 
 /// When a slot may be copied again.
@@ -139,6 +144,7 @@ pub(super) struct ShardExtension {
     effects: Vec<Effect>,
     tidied_at: Now,
     meters: ReplicaMetrics,
+    logging: disk::Logging,
 }
 
 impl ShardExtension {
@@ -180,6 +186,7 @@ impl ShardExtension {
             effects: Vec::new(),
             tidied_at: Now::default(),
             meters: ReplicaMetrics::new(shard),
+            logging: disk::Logging::default(),
             shared,
         }
     }
@@ -228,15 +235,6 @@ impl ShardExtension {
         self.look(&word);
     }
 
-    fn begin_sweeps(&mut self) {
-        for tag in &self.roll.retired {
-            if !self.swept.contains_key(tag) {
-                self.swept.insert(*tag, 0);
-                self.sweeps.push(Sweep::new(*tag, 0));
-            }
-        }
-    }
-
     fn is_listed(&self) -> bool {
         self.roll.lives.get(&self.shard) == Some(&self.me.boot)
     }
@@ -246,6 +244,9 @@ impl ShardExtension {
         let known = replica.and_then(Replica::ownership);
         let newest = known.filter(|known| known.epoch > word.ownership.epoch);
         let ownership = newest.unwrap_or(&word.ownership);
+        if self.could_restore(word.slot, ownership) {
+            return Wanted::Claim;
+        }
         let is_listed = self.is_listed();
         wanted(ownership, &word.wish, self.me, is_listed, &self.roll.alive)
     }
@@ -287,7 +288,7 @@ impl ShardExtension {
             };
             match self.wanted(&word) {
                 Wanted::Nothing => self.settled(slot),
-                Wanted::Claim => self.claim(&word, world.now),
+                Wanted::Claim => self.claim(&word, world),
                 Wanted::Join => {
                     self.unsettled.remove(&slot);
                     self.arriving.insert(slot);
@@ -327,16 +328,6 @@ impl ShardExtension {
                     _ => self.look(&word),
                 }
             }
-        }
-    }
-
-    fn claim(&mut self, word: &SlotWord, now: Now) {
-        let again_ms = self.shared.plan.timing.propose_ms;
-        let asked_at = self.claimed_at.get(&word.slot);
-        if asked_at.is_none_or(|at| now.since_ms(*at) >= again_ms) {
-            let proposer = &self.shared.links.proposer;
-            proposer.claim_slot(word.slot, word.ownership.epoch, self.me);
-            self.claimed_at.insert(word.slot, now);
         }
     }
 
@@ -402,7 +393,8 @@ impl ShardExtension {
             rooms: &mut self.rooms,
         };
         let mut effects = std::mem::take(&mut self.effects);
-        replica.handle(event, &mut around, &mut effects);
+        let (node, logging) = ((&*self.shared, &self.roll.retired), &mut self.logging);
+        logging.handle(node, replica, (slot, event), &mut around, &mut effects);
         self.promised_bytes = self.promised_bytes.saturating_add(bytes(replica));
         mark(&mut self.restless, slot, replica.is_restless());
         self.note_joining(slot, world.now);
@@ -571,29 +563,6 @@ impl ShardExtension {
         }
     }
 
-    fn sweep(&mut self, world: &mut GuestWorld<'_>) {
-        if let Some(sweep) = self.sweeps.first_mut() {
-            let is_over = sweep.step(&mut world.entries);
-            self.swept.insert(sweep.tag(), sweep.dropped());
-            if is_over {
-                self.sweeps.remove(0);
-            }
-        }
-    }
-
-    /// Has somebody told when all of a domain is gone.
-    fn retire(&mut self, tag: DomainTag, reply: oneshot::Sender<u64>) {
-        let mut sweeps = self.sweeps.iter_mut();
-        if let Some(sweep) = sweeps.find(|sweep| sweep.tag() == tag) {
-            sweep.tell(reply);
-            return;
-        }
-        let dropped = self.swept.get(&tag).copied().unwrap_or(0);
-        let mut sweep = Sweep::new(tag, dropped);
-        sweep.tell(reply);
-        self.sweeps.push(sweep);
-    }
-
     /// Ticks replicas that need it, and owners of entries whose time is over.
     fn tick_replicas(&mut self, world: &mut GuestWorld<'_>) {
         let due = world.entries.due_boxes(world.now, DUE_MAX);
@@ -633,6 +602,7 @@ impl ShardGuest for ShardExtension {
                 ExtensionMsg::Ask {
                     slot,
                     request,
+                    ack,
                     deadline,
                     is_for_a_client,
                     reply,
@@ -640,12 +610,19 @@ impl ShardGuest for ShardExtension {
                     let admitted = self.admit((request, deadline), reply, permit, world.now);
                     if let Some(request) = admitted {
                         clients += usize::from(is_for_a_client);
+                        if ack == EntryAck::Disk {
+                            self.logging.required.insert(request.ticket);
+                        }
                         windows.entry(slot).or_default().push(request);
                     }
                 }
                 ExtensionMsg::Notes(notes) => self.said.push_back((notes.into_iter(), permit)),
                 ExtensionMsg::Export(export) => self.export(export, world),
                 ExtensionMsg::Retire { tag, reply } => self.retire(tag, reply),
+                ExtensionMsg::Close(reply) => {
+                    self.close(world);
+                    let _ = reply.send(());
+                }
             }
         }
         self.pace.asked(clients, world.now);
@@ -653,6 +630,8 @@ impl ShardGuest for ShardExtension {
         for (slot, requests) in windows {
             self.feed(slot, Event::Requests(requests), world);
         }
+        self.logging.required.clear();
+        self.follow_log(world);
         self.step(world);
         self.begin_joins(world);
         self.sweep(world);

@@ -5,6 +5,17 @@ use ultrakv_actors::RequestError;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster_protocol::replica::{Found, OnlyIf};
 
+/// When a write of a `kept` entry is acknowledged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EntryAck {
+    /// When every in-sync replica has it in memory. A deletion also waits for their disks, if they have any.
+    #[default]
+    All,
+    /// When every in-sync replica has synced it to disk.
+    Disk,
+}
+
 /// How an entry is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryOptions {
@@ -87,6 +98,9 @@ pub enum EntryRefusal {
     /// The slot's versions are used up.
     #[error("the versions of this slot are used up")]
     Exhausted,
+    /// The write must reach the disk of every in-sync replica, and one has none that works.
+    #[error("a node that must store this entry has no working disk")]
+    DiskUnavailable,
 }
 
 impl EntryRefusal {
@@ -97,6 +111,7 @@ impl EntryRefusal {
             Self::TooLarge => "entry_too_large",
             Self::Full => "entry_quota_full",
             Self::Exhausted => "entry_versions_used_up",
+            Self::DiskUnavailable => "entry_disk_unavailable",
         }
     }
 
@@ -108,6 +123,9 @@ impl EntryRefusal {
             Self::Full => "delete kept entries or give them a TTL, or raise the entry budget",
             Self::Exhausted => {
                 "use another name; only a fault or millions of years of writes can cause this"
+            }
+            Self::DiskUnavailable => {
+                "set persistence.enabled on every node, and check their logs for disk errors"
             }
         }
     }

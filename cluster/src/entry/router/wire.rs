@@ -1,7 +1,7 @@
 //! The wire format of an entry request to a slot's owner, and of its response.
 //!
 //! # Shape
-//! Kind `Entry`; header `{slot, wait_ms}`; payload: the [`Request`] as MessagePack. The response has kind `Answer`; header
+//! Kind `Entry`; header `{slot, wait_ms, disk}`; payload: the [`Request`] as MessagePack. The response has kind `Answer`; header
 //! `{slot}`; payload: the [`Answer`] as MessagePack.
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +10,7 @@ use ultrakv_cluster_protocol::replica::{Answer, Request};
 use ultrakv_cluster_transport::peer::Parcel;
 use ultrakv_wire::frame::{Kind, WireError};
 
+use crate::entry::EntryAck;
 use crate::entry::host::packed;
 
 /// Nobody waits longer for an answer, whatever he says: a minute.
@@ -20,6 +21,9 @@ struct RequestHead {
     slot: u16,
     /// How long the asker waits, from when it sent the question.
     wait_ms: u64,
+    /// `ack=disk`. It is sent only once every member understands it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    disk: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -31,17 +35,31 @@ fn malformed(kind: Kind, reason: String) -> WireError {
     WireError::Header { kind, reason }
 }
 
-pub(super) fn ask(slot: u16, wait_ms: u64, request: &Request) -> Result<Parcel, WireError> {
+pub(super) fn ask(
+    slot: u16,
+    wait_ms: u64,
+    request: &Request,
+    ack: EntryAck,
+) -> Result<Parcel, WireError> {
+    let disk = ack == EntryAck::Disk;
     Parcel::new(
         Kind::Entry,
-        &RequestHead { slot, wait_ms },
+        &RequestHead {
+            slot,
+            wait_ms,
+            disk,
+        },
         packed(request)?,
     )
 }
 
 /// Slot, milliseconds to wait, and the question.
-pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, Request), WireError> {
-    let RequestHead { slot, wait_ms } = parcel.header()?;
+pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, (Request, EntryAck)), WireError> {
+    let RequestHead {
+        slot,
+        wait_ms,
+        disk,
+    } = parcel.header()?;
     let request: Request = rmp_serde::from_slice(&parcel.payload)
         .map_err(|error| malformed(Kind::Entry, error.to_string()))?;
     // Replicas of different nodes must never disagree about where a key lies.
@@ -51,7 +69,8 @@ pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, Request), WireError
             format!("slot {slot} is not the key's"),
         ));
     }
-    Ok((slot, wait_ms.min(WAIT_MS_MAX), request))
+    let ack = if disk { EntryAck::Disk } else { EntryAck::All };
+    Ok((slot, wait_ms.min(WAIT_MS_MAX), (request, ack)))
 }
 
 pub(super) fn answer(slot: u16, answer: &Answer) -> Result<Parcel, WireError> {
@@ -99,10 +118,13 @@ mod tests {
     #[test]
     fn questions_and_answers_arrive_as_they_were_sent() {
         let slot = entry_slot(b"key");
-        let sent = ask(slot, 99, &request(b"key")).unwrap();
+        let sent = ask(slot, 99, &request(b"key"), EntryAck::Disk).unwrap();
         assert!(sent.payload.len() < 600, "{} bytes", sent.payload.len());
-        assert_eq!(read_ask(&sent), Ok((slot, 99, request(b"key"))));
-        let forever = ask(slot, u64::MAX, &request(b"key")).unwrap();
+        assert_eq!(
+            read_ask(&sent),
+            Ok((slot, 99, (request(b"key"), EntryAck::Disk)))
+        );
+        let forever = ask(slot, u64::MAX, &request(b"key"), EntryAck::All).unwrap();
         assert_eq!(read_ask(&forever).unwrap().1, WAIT_MS_MAX);
         let answers = [
             Answer::Found(None),
@@ -126,7 +148,7 @@ mod tests {
     fn a_question_about_a_key_of_another_slot_is_refused() {
         let slot = entry_slot(b"key");
         for wrong in [slot ^ 1, SLOT_COUNT, u16::MAX] {
-            assert!(read_ask(&ask(wrong, 1, &request(b"key")).unwrap()).is_err());
+            assert!(read_ask(&ask(wrong, 1, &request(b"key"), EntryAck::All).unwrap()).is_err());
         }
     }
 

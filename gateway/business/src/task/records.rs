@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Domain, RequestError};
-use ultrakv_cluster::{ClusterHandle, EntryError, EntryOptions, OnlyIf};
+use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::KEPT_FOR;
@@ -125,6 +125,8 @@ impl Records {
             }
             None => None,
         };
+        let ack = self.cluster.strongest_entry_ack();
+        let (entries, mut is_in_doubt) = (self.cluster.entries(ack), false);
         for conflict in 0..CONFLICTS_MAX {
             let domain = self.domain(place.service)?;
             let name = place.name.as_bytes();
@@ -135,17 +137,27 @@ impl Records {
             };
             let (after, answer) = match turn(before) {
                 Decision::Write(after, answer) => (after, answer),
-                Decision::Leave(answer) => return Ok(answer),
+                Decision::Leave(answer) => {
+                    // The change that was in doubt may be what was found, and not be on disk yet.
+                    if let Some(found) = found.filter(|_| is_in_doubt && ack == EntryAck::Disk) {
+                        let touch = entries.touch(&domain, name, found.ttl_ms, only_if, deadline);
+                        match touch.await {
+                            Err(EntryError::Conflict { .. }) => continue,
+                            touched => touched?,
+                        };
+                    }
+                    return Ok(answer);
+                }
             };
             let value = serde_json::to_vec(&after).map_err(|_| TaskError::Unreadable)?;
             let options = EntryOptions {
                 only_if,
                 ..EntryOptions::kept(place.ttl_ms)
             };
-            let put = self
-                .cluster
-                .entry_put(&domain, name, value.into(), options, deadline);
-            match put.await {
+            let put = entries.put(&domain, name, value.into(), options, deadline);
+            let put = put.await;
+            is_in_doubt |= matches!(put, Err(EntryError::OutcomeUnknown(_)));
+            match put {
                 Ok(_version) => return Ok(answer),
                 // Somebody was faster, or it may be written: what is there now tells.
                 Err(
@@ -194,17 +206,12 @@ impl Records {
         let pieces: Vec<Bytes> = pieces
             .map(|from| bytes.slice(from..bytes.len().min(from + PIECE_BYTES_MAX)))
             .collect();
+        let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
         for (index, piece) in pieces.iter().enumerate() {
             let name = piece_name(place.name, index);
             let options = EntryOptions::kept(place.ttl_ms);
             loop {
-                let put = self.cluster.entry_put(
-                    &domain,
-                    name.as_bytes(),
-                    piece.clone(),
-                    options,
-                    deadline,
-                );
+                let put = entries.put(&domain, name.as_bytes(), piece.clone(), options, deadline);
                 match put.await {
                     Ok(_version) => break,
                     // Nobody else writes under this name, and the same bytes may be written twice.

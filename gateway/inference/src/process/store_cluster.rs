@@ -188,7 +188,8 @@ impl Store for ClusterHandle {
                 only_if: replaces.map_or(OnlyIf::Absent, OnlyIf::Version),
                 ..EntryOptions::kept(Some(millis(entry.ttl)))
             };
-            let put = cluster.entry_put(&domain, &entry.key, entry.value, options, deadline);
+            let entries = cluster.entries(cluster.strongest_entry_ack());
+            let put = entries.put(&domain, &entry.key, entry.value, options, deadline);
             put.await.map(|_version| ())
         }
         .boxed()

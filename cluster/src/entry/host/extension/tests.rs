@@ -125,6 +125,7 @@ impl Rig {
         let told = ExtensionMsg::Ask {
             slot,
             request,
+            ack: EntryAck::All,
             deadline: self.clock.deadline(Duration::from_secs(60)),
             is_for_a_client: false,
             reply,

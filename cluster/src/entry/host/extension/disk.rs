@@ -1,0 +1,163 @@
+//! The shard extension's use of the entry log, and its claims of slots without an owner, which a log may have to restore.
+
+use std::collections::BTreeSet;
+
+use ultrakv_actors::{DomainTag, GuestWorld};
+use ultrakv_cluster_protocol::Epoch;
+use ultrakv_cluster_protocol::replica::{
+    Change, Effect, Event, Log, LogRecord, Ownership, Record, Replica, World,
+};
+use ultrakv_wire::Incarnation;
+
+use super::super::Shared;
+use super::super::log::EntryLog;
+use super::super::slot_states::SlotWord;
+use super::{ShardExtension, mark};
+
+/// A shard's state that concerns the entry log.
+#[derive(Debug, Default)]
+pub(super) struct Logging {
+    /// The tickets of this step's requests with `ack=disk`.
+    pub(super) required: BTreeSet<u64>,
+    /// The slots that wait for a sync, and the log's position when they were last told of one.
+    syncing: BTreeSet<u16>,
+    synced: u64,
+    is_closed: bool,
+    has_warned: bool,
+}
+
+/// The log, for one event.
+struct ShardLog<'a> {
+    log: &'a EntryLog,
+    shared: &'a Shared,
+    required: &'a BTreeSet<u64>,
+    retired: &'a BTreeSet<DomainTag>,
+}
+
+impl Log for ShardLog<'_> {
+    fn append(&mut self, mut appended: LogRecord) -> u64 {
+        if let LogRecord::Write { record, .. } = &mut appended
+            && self.retired.contains(&record.key.tag())
+        {
+            record.change = Change::Delete;
+        }
+        self.log.append(appended)
+    }
+
+    fn synced(&self) -> u64 {
+        self.log.synced()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.shared.links.clock.unix().0
+    }
+
+    fn copy(&self, slot: u16, founded: Epoch) -> Option<Vec<Record>> {
+        self.log.copy(slot, founded)
+    }
+
+    fn is_required(&self, ticket: u64) -> bool {
+        self.required.contains(&ticket)
+    }
+
+    fn has_log(&self, member: Incarnation) -> bool {
+        self.shared.view.load().entry_log(member.node).is_some()
+    }
+}
+
+impl Logging {
+    /// Hands an event to a replica, with the node's log if it has one.
+    pub(super) fn handle(
+        &mut self,
+        (shared, retired): (&Shared, &BTreeSet<DomainTag>),
+        replica: &mut Replica,
+        (slot, event): (u16, Event),
+        world: &mut World<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(log) = shared.log.get() else {
+            replica.handle(event, world, effects);
+            return;
+        };
+        if self.is_closed {
+            return;
+        }
+        let mut log = ShardLog {
+            log,
+            shared,
+            required: &self.required,
+            retired,
+        };
+        replica.handle_logged((slot, event), &mut log, world, effects);
+        mark(&mut self.syncing, slot, replica.awaits_sync());
+        let is_alone = |it: &Ownership| matches!(*it.in_sync, [one] if one.node == shared.plan.me);
+        // A replica that has failed is restless, and one that is only not in sync is not.
+        let has_failed = !replica.is_member() && !replica.is_joining() && replica.is_restless();
+        if has_failed && !self.has_warned && replica.ownership().is_some_and(is_alone) {
+            self.has_warned = true;
+            tracing::error!(
+                slot,
+                "the entries on disk do not fit in memory; raise cache.entry_bytes_max and restart"
+            );
+        }
+    }
+}
+
+impl ShardExtension {
+    /// Whether a slot has no owner, and this node's log is among those that could restore it.
+    pub(super) fn could_restore(&self, slot: u16, ownership: &Ownership) -> bool {
+        ownership.in_sync.is_empty()
+            && self.is_listed()
+            && self.shared.view.load().is_log_current(slot, self.me.node)
+    }
+
+    /// Asks for a slot that has no owner, unless it waits for another node's log.
+    pub(super) fn claim(&mut self, word: &SlotWord, world: &mut GuestWorld<'_>) {
+        let (slot, epoch) = (word.slot, word.ownership.epoch);
+        let again_ms = self.shared.plan.timing.propose_ms;
+        let asked_at = self.claimed_at.get(&slot);
+        if asked_at.is_some_and(|at| world.now.since_ms(*at) < again_ms) {
+            return;
+        }
+        let next = Epoch(epoch.0.saturating_add(1));
+        if self.shared.log.get().is_some_and(|log| !log.reserve(next)) {
+            return;
+        }
+        self.claimed_at.insert(slot, world.now);
+        let view = self.shared.view.load_full();
+        if view.may_restore(slot, self.me.node) {
+            self.feed(slot, Event::Ownership(word.ownership.clone()), world);
+            let proposer = &self.shared.links.proposer;
+            proposer.restore_slot(slot, epoch, self.me);
+        } else if !view.is_restorable(slot) {
+            self.shared.links.proposer.claim_slot(slot, epoch, self.me);
+        }
+    }
+
+    /// Ticks the replicas that wait for a sync, if there was one.
+    pub(super) fn follow_log(&mut self, world: &mut GuestWorld<'_>) {
+        let synced = self.shared.log.get().map_or(0, |log| log.synced());
+        if std::mem::replace(&mut self.logging.synced, synced) != synced {
+            for slot in std::mem::take(&mut self.logging.syncing) {
+                self.feed(slot, Event::Tick, world);
+            }
+        }
+    }
+
+    /// Logs what the replicas have only prepared, and stops them.
+    pub(super) fn close(&mut self, world: &GuestWorld<'_>) {
+        self.logging.is_closed = true;
+        let Some(log) = self.shared.log.get() else {
+            return;
+        };
+        let mut log = ShardLog {
+            log,
+            shared: &self.shared,
+            required: &self.logging.required,
+            retired: &self.roll.retired,
+        };
+        for (slot, replica) in &self.replicas {
+            replica.log_prepared(*slot, &mut log, world.now);
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The shard extension's part in a purge: it sweeps the entries of retired domains, one domain at a time.
+
+use tokio::sync::oneshot;
+use ultrakv_actors::{DomainTag, GuestWorld};
+
+use super::super::sweep::Sweep;
+use super::ShardExtension;
+
+impl ShardExtension {
+    pub(super) fn begin_sweeps(&mut self) {
+        for tag in &self.roll.retired {
+            if !self.swept.contains_key(tag) {
+                self.swept.insert(*tag, 0);
+                self.sweeps.push(Sweep::new(*tag, 0));
+            }
+        }
+    }
+
+    pub(super) fn sweep(&mut self, world: &mut GuestWorld<'_>) {
+        if let Some(sweep) = self.sweeps.first_mut() {
+            let is_over = sweep.step(&mut world.entries);
+            self.swept.insert(sweep.tag(), sweep.dropped());
+            if is_over {
+                self.sweeps.remove(0);
+            }
+        }
+    }
+
+    /// Has somebody told when all of a domain is gone.
+    pub(super) fn retire(&mut self, tag: DomainTag, reply: oneshot::Sender<u64>) {
+        let mut sweeps = self.sweeps.iter_mut();
+        if let Some(sweep) = sweeps.find(|sweep| sweep.tag() == tag) {
+            sweep.tell(reply);
+            return;
+        }
+        let dropped = self.swept.get(&tag).copied().unwrap_or(0);
+        let mut sweep = Sweep::new(tag, dropped);
+        sweep.tell(reply);
+        self.sweeps.push(sweep);
+    }
+}
