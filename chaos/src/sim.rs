@@ -10,6 +10,7 @@ mod client;
 mod clock;
 mod coverage;
 mod director;
+mod disk;
 mod duty;
 mod movement;
 mod oracle;
@@ -168,6 +169,9 @@ fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
         copies: if rng.chance_ppm(750_000) { 3 } else { 2 },
         election_us_max: timing.election_us_max,
         bug: plan.bug,
+        has_logs: plan
+            .bug
+            .map_or(seed.is_multiple_of(5), |bug| bug == Bug::SyncSkipped),
     };
     let director_place = places.saturating_add(CLIENTS);
     let net = Network::new(

@@ -35,6 +35,7 @@ impl World {
         if self.is_calm {
             return;
         }
+        self.cut_power_at_times();
         let running = self.running();
         if let Some(act) = self.director.choose(now, &running) {
             self.act(act);

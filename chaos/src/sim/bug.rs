@@ -29,11 +29,13 @@ pub enum Bug {
     DownEarly,
     /// The only member of a slot is taken away while it is merely silent, and the slot is given out anew.
     SoleClaimed,
+    /// The entry log reports a sync that it has not done.
+    SyncSkipped,
 }
 
 impl Bug {
     /// Every one.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::EpochUnchecked,
         Self::AnswerEarly,
         Self::TenureFirst,
@@ -43,6 +45,7 @@ impl Bug {
         Self::PromiseForgotten,
         Self::DownEarly,
         Self::SoleClaimed,
+        Self::SyncSkipped,
     ];
 
     /// Its name on the command line.
@@ -58,6 +61,7 @@ impl Bug {
             Self::PromiseForgotten => "promise_forgotten",
             Self::DownEarly => "down_early",
             Self::SoleClaimed => "sole_claimed",
+            Self::SyncSkipped => "sync_skipped",
         }
     }
 

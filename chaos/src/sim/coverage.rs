@@ -72,11 +72,15 @@ pub enum Seen {
     NodeDown,
     /// A node that was down came back in the same life.
     Comeback,
+    /// All nodes ended at once, and lost what they had not synced.
+    PowerCut,
+    /// A slot was restored from an entry log.
+    Restore,
 }
 
 impl Seen {
     /// Faults; the rest are what faults and plans lead to.
-    pub const FAULTS: [Self; 20] = [
+    pub const FAULTS: [Self; 21] = [
         Self::Loss,
         Self::Reorder,
         Self::Duplicate,
@@ -97,9 +101,10 @@ impl Seen {
         Self::ShardRestart,
         Self::Storm,
         Self::Drift,
+        Self::PowerCut,
     ];
     /// What faults and plans lead to.
-    pub const EVENTS: [Self; 12] = [
+    pub const EVENTS: [Self; 13] = [
         Self::Promotion,
         Self::HandOver,
         Self::JoinDone,
@@ -112,6 +117,7 @@ impl Seen {
         Self::LeaderChange,
         Self::NodeDown,
         Self::Comeback,
+        Self::Restore,
     ];
 }
 

@@ -33,15 +33,18 @@ impl Process {
             };
             let wish = self.table.wish(slot);
             let is_alive = |node| self.table.is_member_alive(node);
+            let claim = SlotClaim {
+                slot,
+                epoch: ownership.epoch,
+                member: self.shard,
+            };
+            let view = self.table.view().filter(|_| ownership.in_sync.is_empty());
+            if is_listed && view.is_some_and(|view| view.may_restore(slot, self.life.node)) {
+                self.wish(Arc::new(Command::SlotRestore(claim)), turn);
+                continue;
+            }
             match next_step(self.shard, is_listed, &ownership, &wish, is_alive) {
-                Some(Step::Claim) => {
-                    let claim = Command::SlotClaim(SlotClaim {
-                        slot,
-                        epoch: ownership.epoch,
-                        member: self.shard,
-                    });
-                    self.wish(Arc::new(claim), turn);
-                }
+                Some(Step::Claim) => self.wish(Arc::new(Command::SlotClaim(claim)), turn),
                 Some(Step::Tell(event)) => self.tell(slot, event),
                 None => {}
             }
@@ -64,6 +67,9 @@ impl Process {
         }
         if member.boot != life.boot {
             return Some(table::start(life, member.boot));
+        }
+        if self.log.is_some() && self.table.view()?.entry_log(life.node).is_none() {
+            return Some(table::set_log(life));
         }
         if shard_boot(member) != Some(self.shard.boot) {
             return Some(table::start_shard(life, self.shard.boot));
@@ -129,6 +135,7 @@ impl Process {
                 let mut members = ownership.into_iter().flat_map(|record| &record.in_sync);
                 members.any(|member| member.node == node)
                     || self.table.targets(slot).contains(&node)
+                    || self.table.view().is_some_and(|view| view.awaits_log(node))
             })
         };
         let is_only = |node: NodeId| {

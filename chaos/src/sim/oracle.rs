@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ultrakv_cluster::entry::{Change, Key, Ownership, Version};
 use ultrakv_cluster::{Epoch, Incarnation};
 
+use super::disk::Versions;
 use super::process::Process;
 use super::store::Applied;
 use super::words::Shared;
@@ -63,6 +64,7 @@ pub(super) struct Oracle {
     epochs: BTreeMap<(u16, Incarnation), Epoch>,
     leaders: BTreeMap<u64, Place>,
     log: BTreeMap<u64, Shared>,
+    pub(super) deleted: Versions,
 }
 
 impl Oracle {
@@ -155,6 +157,10 @@ impl Oracle {
             Change::Delete => Deed::Delete,
             Change::Expire { .. } => Deed::Expire,
         };
+        if deed == Deed::Delete {
+            self.deleted
+                .note(slot, applied.key.clone(), applied.version);
+        }
         let write = (applied.version, applied.key, deed);
         let writes = self.writes.entry((slot, founded)).or_default();
         let known = writes.entry(applied.version.seq().0);

@@ -5,13 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use ultrakv_cluster::entry::{Answer, Delay, Effect, Event, Op, Replica, Request, Rooms, World};
+use ultrakv_cluster::entry::{
+    Answer, Delay, Effect, Event, Key, Op, Replica, Request, Rooms, Version, World,
+};
 use ultrakv_cluster::metadata::{Command, SlotChange};
 use ultrakv_cluster::tenure::{Grantor, GrantorTiming, Holder, Round};
 use ultrakv_cluster::{Epoch, Incarnation, NodeId};
 
 use super::bug::{self, Bug};
 use super::clock::now_ms;
+use super::disk::SimulatedLog;
 use super::store::{Held, Looked, MapStore, Sleep};
 use super::table::{Table, life_of, shard_boot};
 use super::words::{Msg, Shared, node_at, place_of};
@@ -34,6 +37,8 @@ pub(super) struct Setup {
     pub(super) copies: usize,
     pub(super) election_us_max: u64,
     pub(super) bug: Option<Bug>,
+    /// Whether nodes have entry logs.
+    pub(super) has_logs: bool,
 }
 
 impl Setup {
@@ -58,6 +63,12 @@ pub(super) enum Note {
     Acknowledged {
         slot: u16,
         seq: u64,
+    },
+    /// A write was acknowledged as being on disk.
+    OnDisk {
+        slot: u16,
+        key: Key,
+        version: Version,
     },
     /// A value was answered, and the tenure not asked after it was read.
     Unguarded {
@@ -114,14 +125,15 @@ pub(super) struct Process {
     former: Option<Place>,
     pub(super) seats: BTreeMap<u16, Seat>,
     rooms: Rooms,
-    /// Which client's question a local ticket stands for, and whether it is a read.
-    tickets: BTreeMap<u64, (Place, u64, bool)>,
+    /// Which client's question a local ticket stands for, and its key.
+    tickets: BTreeMap<u64, (Place, u64, Key)>,
     numbers: u64,
     seen: BTreeSet<(Place, u64)>,
     work: VecDeque<Work>,
     asked_us: Option<u64>,
     duty_us: Option<u64>,
-    rng: Rng,
+    pub(super) rng: Rng,
+    pub(super) log: Option<SimulatedLog>,
 }
 
 impl Process {
@@ -151,6 +163,7 @@ impl Process {
             asked_us: None,
             duty_us: None,
             rng,
+            log: None,
         }
     }
 
@@ -228,6 +241,7 @@ impl Process {
 
     fn tick(&mut self, turn: &mut Turn) {
         self.raft(Input::Tick, turn);
+        self.tick_log();
         let now_us = turn.now_us;
         let is_due = |last: Option<u64>, every| last.is_none_or(|last| now_us >= last + every);
         if is_due(self.asked_us, ASK_US)
@@ -383,9 +397,8 @@ impl Process {
                 continue;
             }
             self.numbers += 1;
-            let is_read = request.op == Op::Get;
             self.tickets
-                .insert(self.numbers, (from, request.ticket, is_read));
+                .insert(self.numbers, (from, request.ticket, request.key.clone()));
             request.ticket = self.numbers;
             taken.push(request);
         }
@@ -421,7 +434,11 @@ impl Process {
             wish: &self.table.wish(slot),
             rooms: &mut self.rooms,
         };
-        seat.replica.handle(event, &mut world, &mut effects);
+        let replica = &mut seat.replica;
+        match &mut self.log {
+            Some(log) => replica.handle_logged((slot, event), log, &mut world, &mut effects),
+            None => replica.handle(event, &mut world, &mut effects),
+        }
         turn.touched.insert(slot);
         // Each event carries one question here, so the last look belongs to the last answer.
         let is_found = |effect: &Effect| {
@@ -448,7 +465,7 @@ impl Process {
     fn effect(&mut self, slot: u16, effect: Effect, turn: &mut Turn) {
         match effect {
             Effect::Answer { ticket, answer } => {
-                let Some((to, ticket, _)) = self.tickets.remove(&ticket) else {
+                let Some((to, ticket, key)) = self.tickets.remove(&ticket) else {
                     turn.notes.push(Note::Stray { slot });
                     return;
                 };
@@ -456,6 +473,10 @@ impl Process {
                     // Of a touch it is the version of the entry, which has been acknowledged before.
                     let seq = version.seq().0;
                     turn.notes.push(Note::Acknowledged { slot, seq });
+                    if self.log.is_some() {
+                        let version = *version;
+                        turn.notes.push(Note::OnDisk { slot, key, version });
+                    }
                 }
                 turn.sends.push((to, Msg::Answered { ticket, answer }));
             }

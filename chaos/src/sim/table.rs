@@ -6,8 +6,9 @@ use std::sync::Arc;
 use ultrakv_actors::BootId;
 use ultrakv_cluster::entry::{Ownership, Wish};
 use ultrakv_cluster::metadata::{
-    Addresses, COMMANDS_VERSION, ClusterId, Command, Done, Found, MemberCapacity, MemberJoin,
-    MemberRecord, MemberStart, MemberState, Outcome, SlotsStage, State, VersionRange, View,
+    Addresses, COMMANDS_VERSION, ClusterId, Command, Done, EntryLogState, Found, MemberCapacity,
+    MemberJoin, MemberRecord, MemberStart, MemberState, Outcome, SlotsStage, State, VersionRange,
+    View,
 };
 use ultrakv_cluster::{Incarnation, NodeId};
 
@@ -54,6 +55,10 @@ impl Table {
             self.planned.clone_from(&stage.nodes);
         }
         is_changed
+    }
+
+    pub(super) const fn view(&self) -> Option<&View> {
+        self.view.as_ref()
     }
 
     pub(super) fn is_founded(&self) -> bool {
@@ -194,6 +199,14 @@ pub(super) fn start(life: Incarnation, replaces: BootId) -> Command {
 pub(super) const fn start_shard(life: Incarnation, boot: BootId) -> Command {
     let shard = SHARD;
     Command::ShardStart { life, shard, boot }
+}
+
+pub(super) const fn set_log(life: Incarnation) -> Command {
+    let state = Some(EntryLogState {
+        id: life.boot,
+        is_failing: false,
+    });
+    Command::EntryLogSet { life, state }
 }
 
 pub(super) fn become_state(node: NodeId, member: &MemberRecord, to: MemberState) -> Command {

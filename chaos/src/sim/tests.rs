@@ -9,7 +9,7 @@ const PLAN: Plan = Plan {
 };
 
 /// Seeds that see the bug; after a change that moves the dice, `ultrakv-sim bugs --seconds-simulated 30` names others.
-const SEEN_BY: [(Bug, u64); 9] = [
+const SEEN_BY: [(Bug, u64); 10] = [
     (Bug::EpochUnchecked, 6),
     (Bug::AnswerEarly, 1),
     (Bug::TenureFirst, 1),
@@ -19,6 +19,7 @@ const SEEN_BY: [(Bug, u64); 9] = [
     (Bug::PromiseForgotten, 10),
     (Bug::DownEarly, 1),
     (Bug::SoleClaimed, 3),
+    (Bug::SyncSkipped, 1),
 ];
 
 #[test]
@@ -35,6 +36,21 @@ fn nothing_is_wrong_in_a_few_seeds() {
         coverage.merge(&report.coverage);
     }
     assert!(coverage.faults() >= 10, "{coverage:?}");
+}
+
+#[test]
+fn no_write_that_was_acknowledged_on_disk_is_lost_in_power_cuts() {
+    let plan = Plan {
+        seconds: 30,
+        ..PLAN
+    };
+    let mut coverage = Coverage::default();
+    for seed in [5, 10, 15, 20] {
+        let report = replay(seed, &plan);
+        assert!(report.violation.is_none(), "{report:#?}");
+        coverage.merge(&report.coverage);
+    }
+    assert!(coverage.count(Seen::Restore) > 0, "{coverage:?}");
 }
 
 #[test]

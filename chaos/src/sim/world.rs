@@ -11,6 +11,7 @@ use super::client::{Client, Desk};
 use super::clock::Clock;
 use super::coverage::{Coverage, Seen};
 use super::director::{CutKind, Director};
+use super::disk::{SimulatedLog, Versions};
 use super::oracle::{Oracle, Wrong};
 use super::process::{Note, Process, Setup, Turn};
 use super::store::Sleep;
@@ -32,6 +33,8 @@ const SLEEP_US_MAX: u64 = 2_500_000;
 pub(super) struct Host {
     pub(super) clock: Clock,
     pub(super) disk: Option<Persisted<Shared>>,
+    /// The entry log, while no process has it.
+    log: Option<SimulatedLog>,
     pub(super) process: Option<Process>,
     /// It never comes back.
     pub(super) is_retired: bool,
@@ -85,6 +88,10 @@ pub(super) struct World {
     pub(super) is_undecided: bool,
     /// Questions of histories that were judged already.
     pub(super) calls: usize,
+    /// The writes that were acknowledged as being on disk.
+    pub(super) on_disk: Versions,
+    /// Whether the power was cut since the history was last judged.
+    pub(super) is_power_cut: bool,
 }
 
 impl World {
@@ -99,6 +106,7 @@ impl World {
         let hosts = (0..places).map(|_| Host {
             clock: Clock::draw(&mut rng),
             disk: None,
+            log: None,
             process: None,
             is_retired: false,
             was_started: false,
@@ -134,6 +142,8 @@ impl World {
             trace,
             steps: 0,
             calls: 0,
+            on_disk: Versions::default(),
+            is_power_cut: false,
             excuse: None,
             is_undecided: false,
         }
@@ -199,7 +209,9 @@ impl World {
         let [life, shard] = [boots.0, boots.1].map(|boot| Incarnation { node, boot });
         let disk = host.disk.take();
         let disk = disk.unwrap_or_else(|| Consensus::new(place, membership, timing).persisted());
-        host.process = Some(Process::new(setup, (life, shard), place, disk, rng));
+        let mut process = Process::new(setup, (life, shard), place, disk, rng);
+        process.log = setup.has_logs.then(|| host.log.take().unwrap_or_default());
+        host.process = Some(process);
         if !self.nodes.contains(&place) {
             self.nodes.push(place);
         }
@@ -215,8 +227,12 @@ impl World {
         let Some(host) = self.host_mut(place) else {
             return;
         };
-        if let Some(process) = host.process.take() {
+        if let Some(mut process) = host.process.take() {
             host.disk = Some(process.consensus.persisted());
+            if let Some(log) = &mut process.log {
+                log.crash(&mut process.rng);
+            }
+            host.log = process.log;
         }
         host.is_stopped = false;
         host.asleep = None;
@@ -346,6 +362,9 @@ impl World {
         if matches!(message, Msg::Grant(_)) {
             turn.touched.extend(0..self.setup.slots);
         }
+        if let Some(log) = &mut process.log {
+            log.unix_ms = now.0 / 1_000;
+        }
         process.handle(from, message, &mut turn);
         let slept_us = turn.sleep.slept_us();
         if let Err(wrong) = self.judge(place, &mut turn) {
@@ -392,6 +411,7 @@ impl World {
                 self.oracle.look(process, *slot)?;
             }
             self.look_for_two_owners(place, *slot)?;
+            self.look_for_lost_writes(place, *slot)?;
         }
         let process = self.process(place);
         if process.is_some_and(|process| process.consensus.is_contradicted()) {
@@ -411,6 +431,10 @@ impl World {
             }
             Note::Led => self.judge_leader(place),
             Note::Acknowledged { slot, seq } => self.judge_acknowledged(place, slot, seq),
+            Note::OnDisk { slot, key, version } => {
+                self.on_disk.note(slot, key, version);
+                Ok(())
+            }
             Note::Stray { slot } => Err(Wrong::of(
                 slot,
                 format!("node {place} answered a request twice, or one that was never sent"),
@@ -552,6 +576,7 @@ impl World {
                 is_late.then_some(Seen::Join)
             }
             Command::NodeDown { .. } => Some(Seen::NodeDown),
+            Command::SlotRestore(_) => Some(Seen::Restore),
             Command::MemberState { to, .. } => match (was, to) {
                 (Some(MemberState::Down), MemberState::Up) => Some(Seen::Comeback),
                 (Some(MemberState::Draining), MemberState::Up) => Some(Seen::Undrain),

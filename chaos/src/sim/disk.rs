@@ -1,0 +1,173 @@
+//! Entry logs on simulated disks, power cuts of all nodes, and the check that no write that was acknowledged on disk is lost.
+//!
+//! In a run with entry logs, every write asks for `ack=disk`.
+
+use std::collections::BTreeMap;
+
+use ultrakv_cluster::entry::{Event, Key, Log, LogImage, LogRecord, Record, Version};
+use ultrakv_cluster::{Epoch, Incarnation};
+
+use super::bug::Bug;
+use super::coverage::Seen;
+use super::director::Act;
+use super::oracle::Wrong;
+use super::process::Process;
+use super::world::World;
+use crate::network::Place;
+use crate::rng::Rng;
+
+/// Power cuts, of a million looks of the director.
+const POWER_CUT_PPM: u32 = 10_000;
+/// Ticks at which a node's disk finishes a sync, of a million.
+const SYNC_PPM: u32 = 500_000;
+
+/// A node's entry log.
+#[derive(Debug, Default)]
+pub(super) struct SimulatedLog {
+    image: LogImage,
+    on_disk: LogImage,
+    unsynced: Vec<LogRecord>,
+    position: u64,
+    synced: u64,
+    /// The wall clock, which all nodes share.
+    pub(super) unix_ms: u64,
+}
+
+impl SimulatedLog {
+    /// Brings the first of the unsynced records to the disk.
+    fn write(&mut self, count: usize) {
+        for record in self.unsynced.drain(..).take(count) {
+            self.on_disk.apply(&record);
+        }
+    }
+
+    /// The process ends. Of the unsynced records, none or a random prefix survives.
+    pub(super) fn crash(&mut self, rng: &mut Rng) {
+        let count = self.unsynced.iter().take_while(|_| rng.chance_ppm(500_000));
+        let count = count.count();
+        self.write(count);
+        self.image = self.on_disk.clone();
+        self.synced = self.position;
+    }
+}
+
+impl Log for SimulatedLog {
+    fn append(&mut self, record: LogRecord) -> u64 {
+        if self.image.apply(&record) {
+            self.unsynced.push(record);
+            self.position += 1;
+        }
+        self.position
+    }
+
+    fn synced(&self) -> u64 {
+        self.synced
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.unix_ms
+    }
+
+    fn copy(&self, slot: u16, founded: Epoch) -> Option<Vec<Record>> {
+        self.image.copy(slot, founded)
+    }
+
+    fn is_required(&self, _: u64) -> bool {
+        true
+    }
+
+    fn has_log(&self, _: Incarnation) -> bool {
+        true
+    }
+}
+
+impl Process {
+    /// Discards the copies that no slot needs, and sometimes finishes a sync.
+    pub(super) fn tick_log(&mut self) {
+        let Some(log) = &mut self.log else {
+            return;
+        };
+        let node = self.life.node;
+        for slot in 0..self.setup.slots {
+            let completed = log.image.completed(slot).zip(self.table.view());
+            if completed.is_some_and(|(epoch, view)| !view.needs_copy(slot, node, epoch)) {
+                log.append(LogRecord::Discard(slot));
+            }
+        }
+        if !self.rng.chance_ppm(SYNC_PPM) {
+            return;
+        }
+        log.synced = log.position;
+        // With the bug, the records reach the disk only when the kernel writes them back.
+        if !self.setup.has(Bug::SyncSkipped) || self.rng.chance_ppm(10_000) {
+            log.write(usize::MAX);
+        }
+        for slot in 0..self.setup.slots {
+            let seat = self.seats.get(&slot);
+            if seat.is_some_and(|seat| seat.replica.awaits_sync()) {
+                self.tell(slot, Event::Tick);
+            }
+        }
+    }
+}
+
+/// The highest version of each key of each slot.
+#[derive(Debug, Default)]
+pub(super) struct Versions(BTreeMap<u16, BTreeMap<Key, Version>>);
+
+impl Versions {
+    pub(super) fn note(&mut self, slot: u16, key: Key, version: Version) {
+        let highest = self
+            .0
+            .entry(slot)
+            .or_default()
+            .entry(key)
+            .or_insert(version);
+        *highest = version.max(*highest);
+    }
+
+    fn get(&self, slot: u16, key: &Key) -> Option<Version> {
+        self.0.get(&slot)?.get(key).copied()
+    }
+}
+
+impl World {
+    /// Sometimes ends all nodes at once, also while they recover from the last time. They return one by one.
+    pub(super) fn cut_power_at_times(&mut self) {
+        if !self.setup.has_logs || !self.director.rng().chance_ppm(POWER_CUT_PPM) {
+            return;
+        }
+        let now = self.net.now();
+        self.trace.line(now, None, || "power cut".to_owned());
+        self.coverage.note(Seen::PowerCut);
+        self.is_power_cut = true;
+        for place in self.running() {
+            self.end(place);
+            let at = now.plus(self.director.rng().between(20_000, 1_200_000));
+            self.director.later(at, Act::Start(place));
+        }
+    }
+
+    /// An owner that serves has every write that was acknowledged on disk up to its epoch, or a later write of the same key.
+    pub(super) fn look_for_lost_writes(&self, place: Place, slot: u16) -> Result<(), Wrong> {
+        let seat = self.process(place).and_then(|it| it.seats.get(&slot));
+        let Some(seat) = seat.filter(|seat| seat.replica.is_open()) else {
+            return Ok(());
+        };
+        // A slot may start empty after the loss of a disk.
+        let ownership = seat.replica.ownership();
+        let ownership = ownership.filter(|_| self.coverage.count(Seen::DiskLost) > 0);
+        let epochs = ownership.map_or(Epoch(0), |it| it.founded)..=seat.replica.epoch();
+        for (key, acknowledged) in self.on_disk.0.get(&slot).into_iter().flatten() {
+            let stored = seat.store.entries().get(key).map(|stored| stored.version);
+            let found = stored.or_else(|| self.oracle.deleted.get(slot, key));
+            if epochs.contains(&acknowledged.epoch()) && found < Some(*acknowledged) {
+                let what = format!(
+                    "{acknowledged:?} was acknowledged on disk, but node {place} serves {stored:?}"
+                );
+                return Err(Wrong::of(slot, what));
+            }
+        }
+        Ok(())
+    }
+}
