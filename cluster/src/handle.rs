@@ -310,8 +310,11 @@ impl ClusterHandle {
     #[must_use]
     pub fn strongest_entry_ack(&self) -> EntryAck {
         let view = self.inner.directed.consensus.view();
-        let mut members = view.members().present().peekable();
-        if members.peek().is_some() && members.all(|(node, _)| view.entry_log(node).is_some()) {
+        let has_log = |node| view.entry_log(node).is_some();
+        // A member reports its log before its shards.
+        let mut members = view.members().present();
+        let are_all_logging = members.all(|(node, it)| has_log(node) || it.shards.is_empty());
+        if has_log(self.node_id()) && are_all_logging {
             EntryAck::Disk
         } else {
             EntryAck::All

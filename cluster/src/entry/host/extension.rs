@@ -244,7 +244,7 @@ impl ShardExtension {
         let known = replica.and_then(Replica::ownership);
         let newest = known.filter(|known| known.epoch > word.ownership.epoch);
         let ownership = newest.unwrap_or(&word.ownership);
-        if self.could_restore(word.slot, ownership) {
+        if self.could_restore(word, ownership) {
             return Wanted::Claim;
         }
         let is_listed = self.is_listed();

@@ -105,10 +105,16 @@ impl Logging {
 
 impl ShardExtension {
     /// Whether a slot has no owner, and this node's log is among those that could restore it.
-    pub(super) fn could_restore(&self, slot: u16, ownership: &Ownership) -> bool {
+    pub(super) fn could_restore(&self, word: &SlotWord, ownership: &Ownership) -> bool {
+        // A node is ready once every slot has an owner, so that must imply a plan.
         ownership.in_sync.is_empty()
+            && !word.wish.plan.is_empty()
             && self.is_listed()
-            && self.shared.view.load().is_log_current(slot, self.me.node)
+            && self
+                .shared
+                .view
+                .load()
+                .is_log_current(word.slot, self.me.node)
     }
 
     /// Asks for a slot that has no owner, unless it waits for another node's log.
