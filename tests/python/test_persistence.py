@@ -141,7 +141,7 @@ def test_the_original_variables_make_files_that_only_their_owner_reads(binary, f
         assert health(node) == "healthy"
     assert folder.stat().st_mode & 0o777 == 0o700
     modes = {(path.name.split(".")[-1], path.stat().st_mode & 0o777) for path in folder.iterdir()}
-    assert modes == {(kind, 0o600) for kind in ("lock", "state", "blocks", "index")}
+    assert modes == {(kind, 0o600) for kind in ("lock", "state", "blocks", "index", "entries")}
 
 
 def test_a_kill_keeps_what_was_on_disk(node):

@@ -82,6 +82,9 @@ class Api(http.client.HTTPConnection):
     def block(self, method, name, body=None):
         return self.call(method, f"/v1/kv/blocks/{name}", body)
 
+    def entry(self, method, name, body=None):
+        return self.call(method, f"/v1/kv/entries/{name}", body)
+
     def store(self, names, query=""):
         for name in names:
             status, body = self.block("PUT", f"{name}?tokens=1{query}", content(name))
