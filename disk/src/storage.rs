@@ -132,7 +132,12 @@ impl Storage for Folder {
     }
 
     fn sync(&self, name: &str) -> io::Result<()> {
-        File::open(self.path.join(name))?.sync_data()?;
+        let file = File::open(self.path.join(name))?;
+        file.sync_data()?;
+        if name.ends_with(".blocks") {
+            // Evicted blocks are cold, and reusing their pages is faster than making the kernel find others. It is only a hint.
+            let _ = fadvise(&file, 0, None, Advice::DontNeed);
+        }
         self.directory.sync_all()
     }
 

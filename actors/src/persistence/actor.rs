@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinHandle, spawn_blocking};
 use ultrakv_disk::Store;
 
 use super::{Disk, meters};
@@ -27,26 +27,27 @@ pub(crate) struct PersistenceActor(pub(crate) Disk);
 
 impl Actor for PersistenceActor {
     type Msg = PersistenceMsg;
-    type State = ();
+    /// The latest background sync.
+    type State = Option<JoinHandle<()>>;
     type Arguments = ();
 
     async fn pre_start(
         &self,
         myself: ActorRef<PersistenceMsg>,
         (): (),
-    ) -> Result<(), ActorProcessingErr> {
+    ) -> Result<Self::State, ActorProcessingErr> {
         let inner = &self.0.inner;
         inner.actor.store(Some(Arc::new(myself.clone())));
         myself.send_message(PersistenceMsg::Write)?;
         myself.send_message(PersistenceMsg::Tick)?;
-        Ok(())
+        Ok(None)
     }
 
     async fn handle(
         &self,
         myself: ActorRef<PersistenceMsg>,
         message: PersistenceMsg,
-        (): &mut (),
+        syncing: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         let disk = &self.0;
         let (store, now) = (Arc::clone(&disk.inner.store), disk.now());
@@ -56,6 +57,10 @@ impl Actor for PersistenceActor {
                 // One batch at a time, so that jobs are not starved.
                 if spawn_blocking(move || store.write_queued(now)).await? {
                     disk.wake();
+                }
+                if syncing.as_ref().is_none_or(JoinHandle::is_finished) {
+                    let store = Arc::clone(&disk.inner.store);
+                    *syncing = Some(spawn_blocking(move || store.sync_full_segment()));
                 }
             }
             PersistenceMsg::Run(job) => spawn_blocking(move || job(&store)).await?,

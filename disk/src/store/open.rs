@@ -17,6 +17,8 @@ use crate::storage::Storage;
 
 /// The longest index or state file that is read; none that this build writes comes close.
 const FILE_BYTES_MAX: u64 = 256 << 20;
+/// Rows that are read at a time.
+const LOAD_ROWS: usize = 4_096;
 const STATE_DRAFT: &str = "state.new";
 
 /// The folder cannot be used.
@@ -99,51 +101,68 @@ impl Store {
     pub fn load(&self, now_unix_ms: u64) {
         let mut writer = self.writer.lock();
         while let Some((number, found)) = writer.unloaded.pop_first() {
-            let rows = self.read_file(File::Index(number), found.index_bytes);
-            if rows.is_none() {
-                tracing::warn!(
-                    segment = number,
-                    "discarding a segment with a damaged index"
-                );
-            }
-            let mut state = self.state.lock();
-            let (whole, torn) = rows.as_deref().unwrap_or_default().as_chunks();
-            state.load_segment(number, found, whole, now_unix_ms);
-            state.report.damaged += u64::from(rows.is_none() || !torn.is_empty());
-            state.report.segments_loaded += 1;
-            let segment = state.index.segments.get(&number);
-            let has_gaps = segment.is_some_and(|segment| segment.rows.contains(&None));
-            drop(state);
-            // The last run may have ended between erasing a row and syncing it; a power cut would then restore the row.
-            if rows.is_none() || has_gaps && self.storage.sync(&File::Index(number).name()).is_err()
-            {
+            let is_loaded = self.load_segment(number, found, now_unix_ms);
+            self.state.lock().report.segments_loaded += 1;
+            if let Err(error) = is_loaded {
+                tracing::warn!(segment = number, %error, "discarding a segment with a damaged index");
+                self.state.lock().report.damaged += 1;
                 self.retire(&mut writer, number);
             }
         }
     }
 
-    /// The contents of a file after a valid header.
-    fn read_file(&self, file: File, length: u64) -> Option<Vec<u8>> {
-        let length = usize::try_from(length)
-            .ok()
-            .filter(|_| length <= FILE_BYTES_MAX)?;
-        let (mut header, mut body) = (
-            [0; HEADER_BYTES],
-            vec![0; length.checked_sub(HEADER_BYTES)?],
-        );
-        self.storage.read(&file.name(), 0, &mut header).ok()?;
-        self.storage
-            .read(&file.name(), wide(HEADER_BYTES), &mut body)
-            .ok()?;
-        (file.check(&header) == Header::Valid).then_some(body)
+    fn load_segment(&self, segment: u32, found: Found, now_unix_ms: u64) -> io::Result<()> {
+        let (file, mut next) = (File::Index(segment), Position { segment, row: 0 });
+        let length = self.body_length(file, found.index_bytes)?;
+        let mut state = self.state.lock();
+        state.index.add_segment(segment, length / ROW_BYTES);
+        state
+            .index
+            .grow(segment, found.blocks_bytes + found.index_bytes);
+        state.report.damaged += u64::from(length % ROW_BYTES != 0);
+        drop(state);
+        let (mut rows, mut has_gaps) = (Vec::new(), false);
+        for first in (0..length / ROW_BYTES).step_by(LOAD_ROWS) {
+            rows.resize(LOAD_ROWS.min(length / ROW_BYTES - first), [0; ROW_BYTES]);
+            self.storage
+                .read(&file.name(), next.offset(), rows.as_flattened_mut())?;
+            let mut state = self.state.lock();
+            for row in &rows {
+                has_gaps |= !state.load_row(row, next, found.blocks_bytes, now_unix_ms);
+                next.row += 1;
+            }
+        }
+        // The last run may have ended between erasing a row and syncing it; a power cut would then restore the row.
+        if has_gaps {
+            self.storage.sync(&file.name())?;
+        }
+        Ok(())
+    }
+
+    /// The length of a file after its header, if that is valid.
+    fn body_length(&self, file: File, length: u64) -> io::Result<usize> {
+        let mut header = [0; HEADER_BYTES];
+        self.storage.read(&file.name(), 0, &mut header)?;
+        let is_valid = file.check(&header) == Header::Valid && length <= FILE_BYTES_MAX;
+        let length = usize::try_from(length).ok().filter(|_| is_valid);
+        let body = length.and_then(|length| length.checked_sub(HEADER_BYTES));
+        body.ok_or(io::ErrorKind::InvalidData.into())
     }
 
     /// What was last passed to [`Store::save_state`], if it is intact. Blocks.
     pub fn saved_state(&self) -> Option<Vec<u8>> {
         let mut files = self.storage.list().ok()?.into_iter();
         let (_, length) = files.find(|(name, _)| *name == File::State.name())?;
-        let sealed = self.read_file(File::State, length);
-        let state = sealed.and_then(|sealed| Some(unseal(&sealed, 0)?.to_vec()));
+        let state = self
+            .body_length(File::State, length)
+            .ok()
+            .and_then(|length| {
+                let (name, mut sealed) = (File::State.name(), vec![0; length]);
+                self.storage
+                    .read(&name, wide(HEADER_BYTES), &mut sealed)
+                    .ok()?;
+                Some(unseal(&sealed, 0)?.to_vec())
+            });
         if state.is_none() {
             tracing::warn!("the state file of the disk tier is damaged");
         }
@@ -175,30 +194,28 @@ impl Store {
 }
 
 impl State {
-    fn load_segment(
+    /// Appends a row to the index, and returns whether it holds a block.
+    fn load_row(
         &mut self,
-        segment: u32,
-        found: Found,
-        rows: &[[u8; ROW_BYTES]],
+        row: &[u8; ROW_BYTES],
+        position: Position,
+        blocks_bytes: u64,
         now_unix_ms: u64,
-    ) {
-        self.index.add_segment(segment, rows.len());
-        self.index
-            .grow(segment, found.blocks_bytes + found.index_bytes);
-        for (row, bytes) in (0..).zip(rows) {
-            let position = Position { segment, row };
-            let is_whole = |(record, offset): &(Record, u32)| {
-                u64::from(*offset) + record.header.payload_bytes <= found.blocks_bytes
-            };
-            let decoded = Record::decode(bytes, position).filter(is_whole);
-            self.report.damaged += u64::from(decoded.is_none() && *bytes != [0; ROW_BYTES]);
-            if let Some((record, _)) = &decoded {
-                // A crash while a segment is reclaimed leaves two copies.
-                self.forget(&record.key, now_unix_ms);
-            }
-            let current = decoded.filter(|(record, _)| now_unix_ms < record.expires_unix_ms);
-            let summary = current.map(|(record, offset)| Summary::new(&record, offset, 0));
-            self.index.push(position, summary);
+    ) -> bool {
+        let is_whole = |(record, offset): &(Record, u32)| {
+            u64::from(*offset) + record.header.payload_bytes <= blocks_bytes
+        };
+        let decoded = Record::decode(row, position).filter(is_whole);
+        self.report.damaged += u64::from(decoded.is_none() && *row != [0; ROW_BYTES]);
+        if let Some((record, _)) = &decoded {
+            // A crash while a segment is reclaimed leaves two copies.
+            self.forget(&record.key, now_unix_ms);
         }
+        let current = decoded.filter(|(record, _)| now_unix_ms < record.expires_unix_ms);
+        self.index.push(
+            position,
+            current.map(|(record, offset)| Summary::new(&record, offset, 0)),
+        );
+        current.is_some()
     }
 }

@@ -23,6 +23,8 @@ const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 /// Each new byte allows one byte to be kept from a reclaimed segment. The allowance is saved up to this many segments.
 const ALLOWANCE_SEGMENTS_MAX: u64 = 4;
+/// Beyond this many, the writer syncs the oldest itself, which holds it to the speed of the disk.
+const UNSYNCED_SEGMENTS_MAX: usize = 4;
 /// The store fails after this many errors without a successful sync between them.
 const ERRORS_MAX: u32 = 3;
 const PROBE: &str = "probe";
@@ -86,8 +88,7 @@ impl Store {
             let keys = batch.iter().map(|block| block.record.key);
             self.state.lock().order.extend(keys);
         }
-        // One full segment stays unsynced, so that the disk writes it while the next is filled.
-        while writer.unsynced.len() > 2 {
+        while writer.unsynced.len() > UNSYNCED_SEGMENTS_MAX {
             self.sync_oldest(writer);
         }
         true
@@ -235,14 +236,37 @@ impl Store {
     }
 
     fn sync_oldest(&self, writer: &mut Writer) {
-        let Some(segment) = writer.unsynced.pop_first() else {
+        if let Some(segment) = writer.unsynced.pop_first() {
+            self.note_sync(writer, segment, self.sync(segment));
+        }
+    }
+
+    /// Syncs the oldest full segment that is not synced, if there is one, without holding up the writer. Blocks.
+    pub fn sync_full_segment(&self) {
+        let writer = self.writer.lock();
+        let oldest = writer.unsynced.first().copied();
+        let Some(segment) = oldest.filter(|segment| !writer.is_open(*segment)) else {
             return;
         };
+        drop(writer);
+        let outcome = self.sync(segment);
+        let writer = &mut *self.writer.lock();
+        writer.unsynced.remove(&segment);
+        // It may have been reclaimed meanwhile.
+        if self.state.lock().index.segments.contains_key(&segment) {
+            self.note_sync(writer, segment, outcome);
+        }
+    }
+
+    fn sync(&self, segment: u32) -> io::Result<()> {
         let files = [File::Blocks(segment), File::Index(segment)];
-        match files
+        files
             .iter()
             .try_for_each(|file| self.storage.sync(&file.name()))
-        {
+    }
+
+    fn note_sync(&self, writer: &mut Writer, segment: u32, outcome: io::Result<()>) {
+        match outcome {
             Ok(()) => writer.errors = 0,
             Err(error) => self.recover(writer, segment, &error),
         }

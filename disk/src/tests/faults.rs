@@ -18,6 +18,7 @@ enum Step {
     Write,
     Use(u32),
     Delete(u32),
+    Sync,
     Maintain,
     Fail {
         after: u32,
@@ -37,6 +38,7 @@ fn step() -> impl Strategy<Value = Step> {
         30 => Just(Step::Write),
         20 => (0..KEYS).prop_map(Step::Use),
         10 => (0..KEYS).prop_map(Step::Delete),
+        4 => Just(Step::Sync),
         4 => Just(Step::Maintain),
         3 => (0..12_u32, 1..8_u32).prop_map(|(after, count)| Step::Fail { after, count }),
         1 => prop::option::of(BUDGET / 2..BUDGET).prop_map(Step::Capacity),
@@ -125,6 +127,7 @@ impl World {
                     self.offered.remove(&number);
                 }
             }
+            Step::Sync => self.store.sync_full_segment(),
             Step::Maintain => self.store.maintain(NOW),
             Step::Fail { after, count } => self.storage.fail(after, count),
             Step::Capacity(bytes) => self.storage.set_capacity(bytes),

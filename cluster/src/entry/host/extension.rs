@@ -3,8 +3,8 @@
 //! Everything runs within the shard's step, so nothing here waits. Requests and replication messages arrive in batches, and
 //! responses and outgoing messages are sent at the end of the step.
 
-pub(super) mod export;
 mod disk;
+pub(super) mod export;
 mod purge;
 #[cfg(test)]
 mod tests;
