@@ -306,11 +306,11 @@ impl ClusterHandle {
         self.inner.entries.with_ack(ack)
     }
 
-    /// [`EntryAck::Disk`] if every member has an entry log, and otherwise [`EntryAck::All`].
+    /// [`EntryAck::Disk`] if every member has an entry log that works, and otherwise [`EntryAck::All`].
     #[must_use]
     pub fn strongest_entry_ack(&self) -> EntryAck {
         let view = self.inner.directed.consensus.view();
-        let has_log = |node| view.entry_log(node).is_some();
+        let has_log = |node| view.entry_log(node).is_some_and(|log| !log.is_failing);
         // A member reports its log before its shards.
         let mut members = view.members().present();
         let are_all_logging = members.all(|(node, it)| has_log(node) || it.shards.is_empty());
