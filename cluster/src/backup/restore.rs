@@ -18,7 +18,7 @@ use ultrakv_cluster_protocol::replica::Key;
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
 use super::{BackupError, Chunks, RETRY_FOR, Verifier};
 use crate::block::Ack;
-use crate::entry::EntryError;
+use crate::entry::{EntryAck, EntryError};
 use crate::handle::ClusterHandle;
 
 const PROPOSAL_COMMANDS_MAX: usize = 64;
@@ -348,8 +348,14 @@ impl ClusterHandle {
         } else {
             EntryClass::Cached
         };
-        let (entries, until) = (&self.inner.entries, self.clock().deadline(RETRY_FOR));
+        let until = self.clock().deadline(RETRY_FOR);
         loop {
+            // The entries that these replace are gone from disk.
+            let entries = self.entries(if entry.is_kept {
+                self.strongest_entry_ack()
+            } else {
+                EntryAck::All
+            });
             let write = entries.restore(key.clone(), &value, (class, ttl_ms), self.step_deadline());
             let Err(error) = write.await else {
                 return Ok(Written::Entry);
