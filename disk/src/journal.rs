@@ -69,11 +69,11 @@ impl Journal {
         }
     }
 
-    /// Passes each record to `accept`, which returns whether it is valid. Returns `false` if a synced record is missing or
-    /// damaged: those that were passed are then outdated, and the file is set aside.
+    /// Passes each record to `accept`, which returns whether it is valid. Returns `false` if a synced record is missing,
+    /// unreadable or damaged: those that were passed are then outdated, and the file is set aside.
     ///
     /// # Errors
-    /// If the file cannot be read.
+    /// If the folder cannot be listed.
     pub fn load(&self, accept: impl FnMut(&[u8]) -> bool) -> io::Result<bool> {
         let name = File::Entries.name();
         let mut files = self.storage.list()?.into_iter();
@@ -81,8 +81,10 @@ impl Journal {
             return Ok(true);
         };
         let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-        self.storage.read(&name, 0, &mut bytes)?;
-        let is_intact = replay(&bytes, accept) == Some(true);
+        let read = self.storage.read(&name, 0, &mut bytes);
+        let read =
+            read.inspect_err(|error| tracing::error!(%error, "failed to read the entry log"));
+        let is_intact = read.is_ok() && replay(&bytes, accept) == Some(true);
         if !is_intact && let Err(error) = self.storage.rename(&name, DAMAGED) {
             tracing::warn!(%error, "failed to set the damaged entry log aside");
         }
