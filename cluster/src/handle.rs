@@ -321,6 +321,15 @@ impl ClusterHandle {
         }
     }
 
+    /// Whether this node has an entry log that cannot be written, or could not be used after a restart.
+    #[must_use]
+    pub fn is_entry_log_failing(&self) -> bool {
+        let directed = &self.inner.directed;
+        let reported = directed.consensus.view().entry_log(directed.me);
+        let log = directed.host.log();
+        log.is_some_and(|log| log.status().is_failing || reported.is_some_and(|it| it.is_failing))
+    }
+
     /// An entry.
     ///
     /// # Errors

@@ -95,6 +95,27 @@ def test_a_damaged_log_returns_no_outdated_value(start, tmp_path):
     put(node, "key?ack=disk", b"new")
 
 
+def test_a_node_whose_log_fails_serves_from_memory_says_so_and_recovers(start, tmp_path):
+    # No new file can be written under this name.
+    obstacle = tmp_path / "entries.new"
+    obstacle.mkdir()
+    node = start()
+
+    def health():
+        return json.loads(node.get("/api/v1/kv-cache/health")[1])["components"]["persistence"]
+
+    put(node, "early", b"value")
+    assert refusal(call(node, "PUT", "late?ack=disk", b"value")) == (507, "entry_disk_unavailable")
+    assert health() == "unhealthy"
+    checks = json.loads(node.get("/readyz?verbose", "admin")[1])["checks"]
+    assert "entries are in memory only" in next(check["detail"] for check in checks if check["name"] == "persistence")
+    obstacle.rmdir()
+    wait_until(lambda: call(node, "PUT", "late?ack=disk", b"value")[0] == 200, "a working log", 120)
+    wait_until(lambda: health() == "healthy", "a healthy disk", 120)
+    crash(node)
+    assert (get(node, "early"), get(node, "late")) == (b"value", b"value")
+
+
 def test_ack_disk_is_refused_where_it_cannot_be_kept(node):
     assert refusal(call(node, "PUT", "refused?ack=disk", b"value")) == (507, "entry_disk_unavailable")
     assert refusal(call(node, "PUT", "refused?ack=disk&class=cached", b"value")) == (400, "ack_invalid")

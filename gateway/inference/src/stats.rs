@@ -118,9 +118,13 @@ impl Figures {
             },
         });
         let disk = sources.cluster.cache().disk().map(Disk::report);
+        let is_log_failing = sources.cluster.is_entry_log_failing();
         if sources.settings.persistence.enabled {
             // A node without its disk still serves, so this check only informs.
-            let detail = describe_disk(disk.as_ref());
+            let mut detail = describe_disk(disk.as_ref());
+            if is_log_failing {
+                detail.push_str("; entries are in memory only: their log cannot be written");
+            }
             checks.push(Check {
                 name: "persistence",
                 ok: true,
@@ -145,8 +149,8 @@ impl Figures {
             shards,
             persistence: match disk.as_ref().map(|disk| disk.status) {
                 None if !sources.settings.persistence.enabled => "none",
-                Some(DiskStatus::Loading) => "loading",
-                Some(DiskStatus::Ready) => "healthy",
+                Some(DiskStatus::Loading) if !is_log_failing => "loading",
+                Some(DiskStatus::Ready) if !is_log_failing => "healthy",
                 _ => "unhealthy",
             },
             disk,

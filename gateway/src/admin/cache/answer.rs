@@ -174,7 +174,7 @@ pub(super) struct Components {
     /// `absent`: the node caches in host memory.
     #[schema(example = "absent")]
     gpu: &'static str,
-    /// The disk tier: `none`, `loading`, `healthy`, or `unhealthy` if new blocks are cached in memory only.
+    /// The disk tier: `none`, `loading`, `healthy`, or `unhealthy` if new blocks or entries are in memory only.
     #[schema(example = "none")]
     persistence: &'static str,
 }
