@@ -117,9 +117,14 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
             );
         }
     } else if aside.kept > 0 && cluster.status().members.len() > 1 {
+        let fate = if node.cache().disk().is_none() || cluster.is_entry_log_failing() {
+            "are lost"
+        } else {
+            "are unavailable until it restarts"
+        };
         tracing::warn!(
             kept = aside.kept,
-            "no other member is up to take this node's slots: entries that only it holds are lost"
+            "no other member is up to take this node's slots: entries that only it holds {fate}"
         );
     }
     // Whoever spreads requests sends them here until it has looked at `/readyz` again.

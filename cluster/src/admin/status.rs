@@ -162,7 +162,7 @@ impl Failover {
 /// What outlives a restart of this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Persistence {
-    /// Whether blocks and entries of this node are on disk.
+    /// Whether this node writes blocks and entries to disk.
     pub durable: bool,
     /// What that means.
     pub detail: &'static str,
@@ -174,8 +174,8 @@ impl Persistence {
         detail: "blocks, entries and domain secrets live in memory: a restarted node starts empty, \
                  under a new node id and new secrets",
     };
-    const BLOCKS: Self = Self {
-        durable: false,
+    const DISK: Self = Self {
+        durable: true,
         detail: "domain secrets, kept entries and evicted blocks are on disk, and a clean stop writes the \
                  other blocks",
     };
@@ -252,7 +252,7 @@ impl ClusterHandle {
             services: services.collect(),
             failover: Failover::of(raft.voters.len(), counts.values()),
             persistence: match (directed.cache.disk(), &inner.plan.member) {
-                (Some(_), _) => Persistence::BLOCKS,
+                (Some(_), _) => Persistence::DISK,
                 (None, Some(_)) => Persistence::METADATA,
                 (None, None) => Persistence::NONE,
             },

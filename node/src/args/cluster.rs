@@ -205,8 +205,8 @@ pub(crate) struct NodeLeaveArguments {
 /// `ultrakv node forget`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Do not use this for a member that will restart. Entries that only it held are lost, and it can
-return only as a new member, with an empty node.data.")]
+Do not use this for a member that will restart. Entries that only it held are lost, unless another
+member has a current log of them. It can return only as a new member, with an empty node.data.")]
 pub(crate) struct NodeForgetArguments {
     /// The member's id or unique name.
     #[arg(value_name = "NODE")]
