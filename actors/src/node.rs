@@ -106,9 +106,7 @@ impl Node {
         };
         if let Some(disk) = &disk {
             plan.leave_room_for_demotion();
-            if let Some(watcher) = plan.watcher.clone() {
-                disk.announce_to(watcher, plan.devices.len(), boot_id);
-            }
+            disk.attach(boot_id, plan.devices.len(), plan.watcher.clone());
         }
         let (cache, branch) = cache_branch(&plan, disk);
 

@@ -62,18 +62,23 @@ struct Inner {
 /// Reports the disk's blocks as those of one more shard, after the last real one.
 #[derive(Debug)]
 struct Announcer {
-    watcher: Arc<dyn BlockWatcher>,
+    /// None on a node without a cluster.
+    watcher: Option<Arc<dyn BlockWatcher>>,
     shard: usize,
     life: BootId,
 }
 
 impl Observer for Announcer {
     fn added(&self, key: &BlockKey, slot: u16, codec: Codec) {
-        self.watcher.listed(self.shard, key, slot, codec);
+        if let Some(watcher) = &self.watcher {
+            watcher.listed(self.shard, key, slot, codec);
+        }
     }
 
     fn removed(&self, key: &BlockKey, slot: u16) {
-        self.watcher.vanished(self.shard, key, slot);
+        if let Some(watcher) = &self.watcher {
+            watcher.vanished(self.shard, key, slot);
+        }
     }
 }
 
@@ -125,10 +130,16 @@ impl Disk {
         })
     }
 
-    pub(crate) fn announce_to(&self, watcher: Arc<dyn BlockWatcher>, shard: usize, life: BootId) {
+    /// Tells it of its node, once.
+    pub(crate) fn attach(
+        &self,
+        life: BootId,
+        shards: usize,
+        watcher: Option<Arc<dyn BlockWatcher>>,
+    ) {
         let announcer = Announcer {
             watcher,
-            shard,
+            shard: shards,
             life,
         };
         self.inner.announcer.store(Some(Arc::new(announcer)));
@@ -171,8 +182,10 @@ impl Disk {
                 .clone()
                 .map(|announcer| -> Arc<dyn Observer> { announcer }),
         );
-        if let Some(announcer) = announcer {
-            announcer.watcher.began(announcer.shard, announcer.life);
+        if let Some(announcer) = announcer
+            && let Some(watcher) = &announcer.watcher
+        {
+            watcher.began(announcer.shard, announcer.life);
         }
         self.inner.is_loaded.send_replace(true);
     }

@@ -274,7 +274,6 @@ mod tests {
     #[test]
     fn version_1_is_encoded_as_its_golden_file() {
         let bytes = rmp_serde::to_vec(&log()).unwrap();
-        std::fs::write("src/replica/log-v1.bin", &bytes).unwrap(); // BOOTSTRAP
         assert_eq!(bytes, include_bytes!("log-v1.bin"));
         let decoded: Vec<LogRecord> = rmp_serde::from_slice(&bytes).unwrap();
         assert_eq!(decoded, log());
