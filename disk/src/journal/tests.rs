@@ -125,7 +125,6 @@ fn version_1_is_read_and_written_as_its_golden_file() {
     let all = vec![b"first".to_vec(), Vec::new(), b"third".to_vec()];
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/v1/entries");
     let storage = written(&all);
-    storage.damage(NAME, |bytes| std::fs::write(path, bytes).unwrap()); // BOOTSTRAP
     let golden = std::fs::read(path).unwrap();
     storage.damage(NAME, |bytes| assert_eq!(*bytes, golden));
     assert_eq!(load(&storage), Some(all));

@@ -115,7 +115,6 @@ fn reseal(bytes: &mut [u8]) {
 /// Users' backups hold such bytes, so they must always be read like this.
 #[test]
 fn version_1_is_written_and_read_as_its_golden_file() {
-    std::fs::write(GOLDEN, encode(records(b"block"))).unwrap(); // BOOTSTRAP
     let golden = std::fs::read(GOLDEN).unwrap();
     assert_eq!(encode(records(b"block")), golden);
     let mut verifier = Verifier::default();

@@ -131,7 +131,6 @@ fn the_commands_are_encoded_as_their_golden_file() {
         },
     ];
     let bytes = rmp_serde::to_vec(&commands).unwrap();
-    std::fs::write("src/metadata/tests/commands-v3-logs.bin", &bytes).unwrap(); // BOOTSTRAP
     assert_eq!(bytes, include_bytes!("commands-v3-logs.bin"));
     let decoded: Vec<Command> = rmp_serde::from_slice(&bytes).unwrap();
     assert_eq!(decoded, commands);
