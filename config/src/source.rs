@@ -279,6 +279,8 @@ fn suggest_key(path: &str) -> String {
         .collect();
     if let Some(known) = closest(word, siblings.iter().copied()) {
         format!("did you mean `{known}`?")
+    } else if section == key::OUTBOUND_SECTION {
+        "`outbound` has `targets`: servers by name, each with its `url`".to_owned()
     } else if let Some(known) = section_of(word) {
         format!("did you mean `{known}`?")
     } else if !sections.contains(&section) {
@@ -286,8 +288,6 @@ fn suggest_key(path: &str) -> String {
             Some(known) => format!("did you mean the section `{known}`?"),
             None => format!("the sections are: {}", sections.join(", ")),
         }
-    } else if section == key::OUTBOUND_SECTION {
-        "`outbound` has `targets`: servers by name, each with its `url`".to_owned()
     } else if siblings.is_empty() {
         let words: Vec<&str> = key::service_keys().iter().map(|key| key.word).collect();
         let typed = word.rsplit_once('.').map_or(word, |(_, word)| word);

@@ -203,8 +203,9 @@ async fn put_entry(
     let ack = match (params.class, params.ack) {
         (Some(Class::Cached), Some(Ack::Disk)) => {
             let message = "`cached` entries are not written to disk";
-            let problem = Problem::bad_request("ack_invalid", message);
-            return Err(problem.hint("omit `ack`, or use `class=kept`").param("ack"));
+            return Err(Problem::bad_request("ack_invalid", message)
+                .hint("omit `ack`, or use `class=kept`")
+                .param("ack"));
         }
         (Some(Class::Cached), _) => EntryAck::All,
         (_, asked) => ack(asked, &state, &caller),
