@@ -95,6 +95,16 @@ def test_a_damaged_log_returns_no_outdated_value(start, tmp_path):
     put(node, "key?ack=disk", b"new")
 
 
+def test_a_damaged_state_file_is_reported_as_the_loss_of_the_entries(start, tmp_path):
+    node = start()
+    put(node, "key?ack=disk", b"value")
+    clientlib.kill(node)
+    (tmp_path / "state").write_bytes(b"damaged")
+    disklib.start(node)
+    assert get(node, "key") is None
+    assert "the state file is missing or damaged" in node.log.read_text()
+
+
 def test_a_node_whose_log_fails_serves_from_memory_says_so_and_recovers(start, tmp_path):
     # No new file can be written under this name.
     obstacle = tmp_path / "entries.new"

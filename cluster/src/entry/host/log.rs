@@ -82,9 +82,14 @@ impl EntryLog {
             let record = rmp_serde::from_slice::<LogRecord>(bytes);
             record.map(|record| image.apply(&record)).is_ok()
         })?;
-        counter!(ERRORS).increment(u64::from(!is_intact));
+        let lacks_secrets = !is_kept && image.id(member).is_some();
+        counter!(ERRORS).increment(u64::from(!is_intact || lacks_secrets));
         if !is_intact {
             tracing::error!("the entry log is damaged; this node starts without its entries");
+        } else if lacks_secrets {
+            tracing::error!(
+                "the state file is missing or damaged; this node starts without its entries"
+            );
         }
         let id = image.id(member).filter(|_| is_intact && is_kept);
         if id.is_none() {
