@@ -24,6 +24,8 @@ const SUFFIX: &str = ".ukvb";
 /// The length of a time such as `2026-01-31T23_59_59.999Z`.
 const TIME_BYTES: usize = 24;
 const READ_BYTES: usize = 1 << 20;
+/// An archive leaves this much of a disk free, or a 20th of a small one: the Raft log may be on it too.
+const FREE_BYTES_MIN: u64 = 64 << 20;
 /// S3 takes 10 000 parts, so an archive can have 312 GiB.
 const PART_BYTES: usize = 32 << 20;
 const PARTS_IN_FLIGHT: usize = 2;
@@ -340,10 +342,21 @@ pub(super) async fn copy(chunks: &mut Chunks, file: &mut File) -> Result<Summary
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         verifier.update(&chunk)?;
+        check_space(file)?;
         file.write_all(&chunk).await?;
     }
     file.flush().await?;
     verifier.finish()
+}
+
+fn check_space(file: &File) -> Result<(), BackupError> {
+    let space = rustix::fs::fstatvfs(file).map_err(io::Error::from)?;
+    // Some network file systems report no size, which makes this 0.
+    let free_blocks_min = (FREE_BYTES_MIN / space.f_frsize.max(1)).min(space.f_blocks / 20);
+    if space.f_bavail < free_blocks_min {
+        return Err(BackupError::Storage("the disk is almost full".to_owned()));
+    }
+    Ok(())
 }
 
 /// The bytes of a file from its position on.
