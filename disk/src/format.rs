@@ -119,7 +119,7 @@ impl Position {
     }
 
     /// Seeds the row's checksum, so that a stale or misplaced row is invalid.
-    fn seed(self) -> u64 {
+    pub(crate) fn seed(self) -> u64 {
         u64::from(self.segment) << 32 | u64::from(self.row)
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of the store on simulated and real folders.
 
 mod faults;
+mod fuzz;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,0 +1,77 @@
+"""An ext4 file system on a loop device, and the faults that it can be given. Needs root."""
+
+import contextlib
+import fcntl
+import os
+import pathlib
+import random
+import struct
+import tempfile
+from collections.abc import Iterator
+
+import lib
+
+DEVICE_BYTES = 128 << 20
+# From linux/ext4.h: fail all further I/O with EIO, and write nothing that was not synced.
+EXT4_IOC_SHUTDOWN, EXT4_GOING_FLAGS_NOLOGFLUSH = 0x8004587D, 2
+
+
+class FaultyDisk:
+    def __init__(self, folder: pathlib.Path) -> None:
+        self.image, self.root = folder / "image", folder / "mounted"
+        self.cache, self.filler = self.root / "cache", self.root / "filler"
+
+    def mount(self) -> None:
+        lib.output("mount", "-o", "loop", self.image, self.root)
+
+    def fill(self) -> None:
+        """ENOSPC."""
+        with contextlib.suppress(OSError), self.filler.open("wb", buffering=0) as file:
+            while True:
+                file.write(bytes(1 << 20))
+
+    def fail(self) -> None:
+        """EIO from now on, and the loss of what was not synced."""
+        folder = os.open(self.root, os.O_RDONLY)
+        fcntl.ioctl(folder, EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_GOING_FLAGS_NOLOGFLUSH))
+        os.close(folder)
+
+    def segment_files(self) -> list[pathlib.Path]:
+        return sorted(path for path in self.cache.glob("0*") if path.stat().st_size)
+
+    def flip(self) -> None:
+        """One flipped bit in each of ten segment files."""
+        files = self.segment_files()
+        for path in random.sample(files, min(10, len(files))):
+            with contextlib.suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
+                at = random.randrange(path.stat().st_size)
+                (byte,) = os.pread(file.fileno(), 1, at)
+                os.pwrite(file.fileno(), bytes([byte ^ 1 << random.randrange(8)]), at)
+
+    def tear(self) -> None:
+        """Half-written records at the ends of the newest segment and of the entry log. Call it while no node runs."""
+        for path in self.segment_files()[-2:]:
+            os.truncate(path, max(0, path.stat().st_size - random.randrange(1, 300)))
+        with (self.cache / "entries").open("ab") as log:
+            log.write(struct.pack("<I", 300) + random.randbytes(random.randrange(300)))
+
+    def repair(self) -> None:
+        """Mounts it again, with free space. Call it while no node runs."""
+        lib.output("umount", self.root)
+        self.mount()
+        self.filler.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def mounted() -> Iterator[FaultyDisk]:
+    with tempfile.TemporaryDirectory(prefix="ultrakv-show-") as folder:
+        disk = FaultyDisk(pathlib.Path(folder))
+        disk.root.mkdir()
+        disk.image.touch()
+        os.truncate(disk.image, DEVICE_BYTES)
+        lib.output("mkfs.ext4", "-q", disk.image)
+        disk.mount()
+        try:
+            yield disk
+        finally:
+            lib.output("umount", disk.root)
