@@ -39,6 +39,7 @@ pub mod frame;
 mod hadamard;
 mod half;
 mod isa;
+pub mod offload;
 mod planes;
 mod probe;
 mod range;

@@ -19,7 +19,9 @@ const ARROWS: &[(&str, &str)] = &[
     ("services", ""),
     ("wire", ""),
     ("disk", "cache wire"),
-    ("actors", "cache config disk wire"),
+    ("gpu", "cache"),
+    ("gpu/test-driver", ""),
+    ("actors", "cache config disk gpu wire"),
     ("cluster/protocol", "cache config wire"),
     ("cluster/transport", "actors wire"),
     (
@@ -33,7 +35,7 @@ const ARROWS: &[(&str, &str)] = &[
     ("gateway/core", "actors cache cluster config wire"),
     (
         "gateway/kv",
-        "actors cache cluster config gateway-core wire",
+        "actors cache cluster config gateway-core gpu wire",
     ),
     (
         "gateway/inference",
@@ -82,7 +84,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("openraft", &["cluster/raft"]),
     ("quinn", &["cluster/transport"]),
     ("sled", &["cluster/raft"]),
-    ("cudarc", &["actors"]),
+    ("cudarc", &["gpu"]),
     ("axum", HTTP),
     ("hyper", HTTP),
     ("utoipa", HTTP),

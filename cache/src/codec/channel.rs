@@ -17,7 +17,7 @@ use super::scratch::{Scratch, sized};
 use super::shape::{LOSSY_DIMS_MAX, Tensor};
 
 /// Tokens that share a scale at most.
-const fn segment_max(bits: usize) -> usize {
+pub(super) const fn segment_max(bits: usize) -> usize {
     if bits == 8 { 128 } else { 64 }
 }
 

@@ -1,0 +1,430 @@
+//! Every call of the CUDA driver.
+//!
+//! Device addresses are plain numbers: a wrong one fails on the GPU and cannot touch host memory. The only host memory that the GPU
+//! accesses is a [`Slot`], which cannot be read or written while a copy may be using it.
+
+#![expect(unsafe_code, reason = "the CUDA driver is a C library")]
+
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ops::Range;
+use std::ptr::{self, null_mut};
+
+use cudarc::driver::sys::{self, CUresult};
+use thiserror::Error;
+
+use crate::{GpuInfo, Unavailable, Uuid};
+
+/// cudarc panics at the first call of a function that the library lacks, so the imported functions are also listed for [`discover`].
+macro_rules! import {
+    ($($name:ident)*) => {
+        use sys::{$($name),*};
+        const SYMBOLS: &[&str] = &[$(stringify!($name)),*];
+    };
+}
+
+import! {
+    cuInit cuDeviceGetCount cuDeviceGet cuDeviceGetName cuDeviceGetUuid_v2 cuDeviceTotalMem_v2
+    cuDevicePrimaryCtxRetain cuDevicePrimaryCtxRelease_v2 cuCtxSetCurrent
+    cuModuleLoadData cuModuleGetFunction cuModuleUnload cuLaunchKernel
+    cuMemGetInfo_v2 cuMemAlloc_v2 cuMemFree_v2 cuMemHostAlloc cuMemFreeHost
+    cuIpcOpenMemHandle_v2 cuIpcCloseMemHandle cuMemGetAddressRange_v2
+    cuMemcpyHtoDAsync_v2 cuMemcpyDtoHAsync_v2 cuMemcpyDtoDAsync_v2
+    cuStreamCreate cuStreamQuery cuStreamDestroy_v2 cuEventCreate cuEventRecord cuEventQuery cuEventDestroy_v2
+}
+
+/// Bytes of a CUDA IPC memory handle.
+pub const HANDLE_BYTES: usize = 64;
+
+const PTX: &str = include_str!("../kernels/kernels.ptx");
+const STREAM_NON_BLOCKING: u32 = 1;
+const EVENT_DISABLE_TIMING: u32 = 2;
+const IPC_LAZY_ENABLE_PEER_ACCESS: u32 = 1;
+
+/// A failed driver call.
+#[derive(Clone, Copy, Debug, Error)]
+#[error("{call} returned {result:?}")]
+pub(crate) struct Failure {
+    call: &'static str,
+    result: CUresult,
+}
+
+impl Failure {
+    pub(crate) fn is_out_of_memory(self) -> bool {
+        self.result == CUresult::CUDA_ERROR_OUT_OF_MEMORY
+    }
+}
+
+impl From<Failure> for Unavailable {
+    fn from(failure: Failure) -> Self {
+        match failure.result {
+            CUresult::CUDA_ERROR_STUB_LIBRARY => Self::Stub,
+            CUresult::CUDA_ERROR_NO_DEVICE => Self::NoDevice,
+            _ => Self::InitFailed(failure.to_string()),
+        }
+    }
+}
+
+/// Calls a driver function and turns its status into a `Result`.
+macro_rules! call {
+    ($name:ident($($argument:expr),*)) => {
+        check(stringify!($name), $name($($argument),*))
+    };
+}
+
+fn check(call: &'static str, result: CUresult) -> Result<(), Failure> {
+    match result {
+        CUresult::CUDA_SUCCESS => Ok(()),
+        result => Err(Failure { call, result }),
+    }
+}
+
+fn is_ready(queried: Result<(), Failure>) -> Result<bool, Failure> {
+    match queried {
+        Err(failure) if failure.result == CUresult::CUDA_ERROR_NOT_READY => Ok(false),
+        other => other.map(|()| true),
+    }
+}
+
+/// A length in memory as a device offset.
+pub(crate) fn wide(bytes: usize) -> u64 {
+    u64::try_from(bytes).unwrap_or(u64::MAX)
+}
+
+/// A device length as a length in memory. CUDA exists on 64-bit machines only.
+pub(crate) fn narrow(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// Loads the driver and lists its GPUs, at least one. Creates no context, so it takes no device memory. Blocks while the driver starts.
+///
+/// # Errors
+/// [`Unavailable`] says why there is none.
+pub fn discover() -> Result<Vec<GpuInfo>, Unavailable> {
+    load()?;
+    let mut count = 0;
+    // SAFETY: the pointer is to a local.
+    unsafe { call!(cuDeviceGetCount(&raw mut count)) }?;
+    if count <= 0 {
+        return Err(Unavailable::NoDevice);
+    }
+    let gpus = (0..count.unsigned_abs()).map(describe);
+    Ok(gpus.collect::<Result<_, _>>()?)
+}
+
+fn load() -> Result<(), Unavailable> {
+    // SAFETY: runs the initialisers of the system's CUDA library, which have no preconditions.
+    if !unsafe { sys::is_culib_present() } {
+        return Err(Unavailable::NoDriver);
+    }
+    // SAFETY: as above.
+    let library = unsafe { sys::culib() };
+    for name in SYMBOLS {
+        // SAFETY: the symbol is only looked up.
+        unsafe { library.get::<*const c_void>(name.as_bytes()) }
+            .map_err(|_| Unavailable::MissingSymbol(name))?;
+    }
+    // SAFETY: takes no pointer.
+    Ok(unsafe { call!(cuInit(0)) }?)
+}
+
+fn device(ordinal: u32) -> Result<sys::CUdevice, Failure> {
+    let mut device = 0;
+    // SAFETY: the pointer is to a local.
+    unsafe { call!(cuDeviceGet(&raw mut device, ordinal.cast_signed())) }?;
+    Ok(device)
+}
+
+fn describe(ordinal: u32) -> Result<GpuInfo, Failure> {
+    const NAME_BYTES: c_int = 255;
+    let device = device(ordinal)?;
+    let (mut name, mut uuid, mut total) = ([0_u8; 256], [0_u8; 16], 0);
+    // SAFETY: the array is longer than `NAME_BYTES`.
+    unsafe {
+        call!(cuDeviceGetName(
+            name.as_mut_ptr().cast(),
+            NAME_BYTES,
+            device
+        ))
+    }?;
+    // SAFETY: a `CUuuid` is 16 bytes without alignment.
+    unsafe { call!(cuDeviceGetUuid_v2(uuid.as_mut_ptr().cast(), device)) }?;
+    // SAFETY: the pointer is to a local.
+    unsafe { call!(cuDeviceTotalMem_v2(&raw mut total, device)) }?;
+    let name = CStr::from_bytes_until_nul(&name).unwrap_or_default();
+    Ok(GpuInfo {
+        uuid: Uuid(uuid),
+        ordinal,
+        name: name.to_string_lossy().into_owned(),
+        total_bytes: wide(total),
+    })
+}
+
+/// The kernels of `kernels.cu`, with their arguments.
+#[derive(Clone, Copy)]
+pub(crate) enum Kernel {
+    MovePieces([u64; 1]),
+    Decode([u64; 6]),
+    Encode([u64; 6]),
+}
+
+/// A queue of work that runs in order. Must not outlive its [`Context`].
+#[derive(Clone, Copy)]
+pub(crate) struct Stream(sys::CUstream);
+
+/// A host buffer for copies, and the event that follows them. Must not outlive its [`Context`].
+pub(crate) struct Slot {
+    host: *mut [u8],
+    event: sys::CUevent,
+    stream: Stream,
+    is_busy: bool,
+}
+
+/// A GPU's primary context, current on this thread, and all that was created in it. Dropping it frees everything, so it must be
+/// forgotten instead if work may still be running.
+#[derive(Default)]
+pub(crate) struct Context {
+    device: Option<sys::CUdevice>,
+    module: sys::CUmodule,
+    functions: [sys::CUfunction; 3],
+    streams: Vec<sys::CUstream>,
+    events: Vec<sys::CUevent>,
+    allocations: Vec<u64>,
+    pinned: Vec<*mut c_void>,
+    unpinned: Vec<Vec<u8>>,
+}
+
+impl Context {
+    pub(crate) fn new(ordinal: u32) -> Result<Self, Unavailable> {
+        load()?;
+        let (device, mut context, mut this) = (device(ordinal)?, null_mut(), Self::default());
+        // SAFETY: the pointer is to a local.
+        unsafe { call!(cuDevicePrimaryCtxRetain(&raw mut context, device)) }?;
+        this.device = Some(device);
+        // SAFETY: the context was just retained.
+        unsafe { call!(cuCtxSetCurrent(context)) }?;
+        let (ptx, mut module) = (CString::new(PTX).unwrap_or_default(), null_mut());
+        // SAFETY: the image is text that ends in a zero byte.
+        unsafe { call!(cuModuleLoadData(&raw mut module, ptx.as_ptr().cast())) }?;
+        this.module = module;
+        let names = [c"move_pieces", c"decode", c"encode"];
+        for (function, name) in this.functions.iter_mut().zip(names) {
+            // SAFETY: the module is loaded, and the name ends in a zero byte.
+            unsafe { call!(cuModuleGetFunction(function, module, name.as_ptr())) }?;
+        }
+        Ok(this)
+    }
+
+    /// Whether every slot is in pinned memory.
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.unpinned.is_empty()
+    }
+
+    /// Fails if the context has suffered an error from which it cannot recover.
+    pub(crate) fn probe(&self) -> Result<(), Failure> {
+        for stream in &self.streams {
+            // SAFETY: the stream lives as long as `self`.
+            is_ready(unsafe { call!(cuStreamQuery(*stream)) })?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn free_bytes(&self) -> Result<u64, Failure> {
+        let (mut free, mut total) = (0, 0);
+        // SAFETY: the pointers are to locals.
+        unsafe { call!(cuMemGetInfo_v2(&raw mut free, &raw mut total)) }?;
+        Ok(wide(free))
+    }
+
+    /// Device memory that lives as long as the context.
+    pub(crate) fn allocate(&mut self, bytes: u64) -> Result<u64, Failure> {
+        let mut address = 0;
+        // SAFETY: the pointer is to a local.
+        unsafe { call!(cuMemAlloc_v2(&raw mut address, narrow(bytes))) }?;
+        self.allocations.push(address);
+        Ok(address)
+    }
+
+    /// Maps another process's allocation.
+    pub(crate) fn import(&self, handle: [u8; HANDLE_BYTES]) -> Result<Range<u64>, Failure> {
+        let reserved = handle.map(|byte| c_char::from_ne_bytes([byte]));
+        let (handle, flags) = (
+            sys::CUipcMemHandle { reserved },
+            IPC_LAZY_ENABLE_PEER_ACCESS,
+        );
+        let (mut address, mut base, mut bytes) = (0, 0, 0);
+        // SAFETY: the pointer is to a local; the driver validates the handle.
+        unsafe { call!(cuIpcOpenMemHandle_v2(&raw mut address, handle, flags)) }?;
+        // SAFETY: the pointers are to locals.
+        match unsafe {
+            call!(cuMemGetAddressRange_v2(
+                &raw mut base,
+                &raw mut bytes,
+                address
+            ))
+        } {
+            Ok(()) => Ok(address..base + wide(bytes)),
+            Err(failure) => self.close(address).and(Err(failure)),
+        }
+    }
+
+    /// Unmaps an import that no queued work uses.
+    pub(crate) fn close(&self, address: u64) -> Result<(), Failure> {
+        // SAFETY: takes no host pointer.
+        unsafe { call!(cuIpcCloseMemHandle(address)) }
+    }
+
+    pub(crate) fn stream(&mut self) -> Result<Stream, Failure> {
+        let mut stream = null_mut();
+        // SAFETY: the pointer is to a local.
+        unsafe { call!(cuStreamCreate(&raw mut stream, STREAM_NON_BLOCKING)) }?;
+        self.streams.push(stream);
+        Ok(Stream(stream))
+    }
+
+    /// A slot for copies on `stream`; in ordinary memory if pinning is not wanted or fails.
+    pub(crate) fn slot(
+        &mut self,
+        stream: Stream,
+        bytes: usize,
+        pin: bool,
+    ) -> Result<Slot, Failure> {
+        let (mut event, mut pinned) = (null_mut(), null_mut());
+        // SAFETY: the pointer is to a local.
+        unsafe { call!(cuEventCreate(&raw mut event, EVENT_DISABLE_TIMING)) }?;
+        self.events.push(event);
+        // SAFETY: the pointer is to a local.
+        let host = if pin && unsafe { call!(cuMemHostAlloc(&raw mut pinned, bytes, 0)) }.is_ok() {
+            self.pinned.push(pinned);
+            // SAFETY: that many bytes were just allocated.
+            unsafe { pinned.cast::<u8>().write_bytes(0, bytes) };
+            pinned.cast()
+        } else {
+            let mut memory = vec![0; bytes];
+            let host = memory.as_mut_ptr();
+            self.unpinned.push(memory);
+            host
+        };
+        Ok(Slot {
+            host: ptr::slice_from_raw_parts_mut(host, bytes),
+            event,
+            stream,
+            is_busy: false,
+        })
+    }
+
+    /// Queues a kernel on a grid of `x` by `y` blocks.
+    pub(crate) fn launch(
+        &self,
+        stream: Stream,
+        mut kernel: Kernel,
+        [x, y, threads]: [u32; 3],
+    ) -> Result<(), Failure> {
+        let [move_pieces, decode, encode] = self.functions;
+        let (function, arguments) = match &mut kernel {
+            Kernel::MovePieces(arguments) => (move_pieces, arguments.as_mut_slice()),
+            Kernel::Decode(arguments) => (decode, arguments.as_mut_slice()),
+            Kernel::Encode(arguments) => (encode, arguments.as_mut_slice()),
+        };
+        let pointers = arguments
+            .iter_mut()
+            .map(|value| ptr::from_mut(value).cast());
+        let mut pointers: Vec<*mut c_void> = pointers.collect();
+        let (list, extra) = (pointers.as_mut_ptr(), null_mut());
+        // SAFETY: there is a pointer for each parameter, which the driver reads before it returns. A 32-bit parameter is the first
+        // half of its little-endian argument.
+        unsafe {
+            call!(cuLaunchKernel(
+                function, x, y, 1, threads, 1, 1, 0, stream.0, list, extra
+            ))
+        }
+    }
+}
+
+impl Drop for Context {
+    fn drop(&mut self) {
+        for event in &self.events {
+            // SAFETY: created by `slot`, and destroyed once.
+            unsafe { cuEventDestroy_v2(*event) };
+        }
+        for stream in &self.streams {
+            // SAFETY: created by `stream`, and destroyed once.
+            unsafe { cuStreamDestroy_v2(*stream) };
+        }
+        for address in &self.allocations {
+            // SAFETY: takes no host pointer.
+            unsafe { cuMemFree_v2(*address) };
+        }
+        for host in &self.pinned {
+            // SAFETY: allocated by `slot`; no copy is running, and the slot is not used again.
+            unsafe { cuMemFreeHost(*host) };
+        }
+        if !self.module.is_null() {
+            // SAFETY: loaded by `new`, and unloaded once.
+            unsafe { cuModuleUnload(self.module) };
+        }
+        if let Some(device) = self.device {
+            // SAFETY: retained by `new`, and released once.
+            unsafe { cuDevicePrimaryCtxRelease_v2(device) };
+        }
+    }
+}
+
+impl Stream {
+    /// Queues a copy within the device.
+    pub(crate) fn copy(self, from: u64, to: u64, bytes: u64) -> Result<(), Failure> {
+        // SAFETY: takes no host pointer.
+        unsafe { call!(cuMemcpyDtoDAsync_v2(to, from, narrow(bytes), self.0)) }
+    }
+}
+
+impl Slot {
+    const MISUSED: Failure = Failure {
+        call: "an access to the staging buffer",
+        result: CUresult::CUDA_ERROR_INVALID_VALUE,
+    };
+
+    /// A part of the buffer; fails from the first queued copy until [`Slot::is_done`].
+    pub(crate) fn bytes(&mut self, range: Range<usize>) -> Result<&mut [u8], Failure> {
+        if self.is_busy {
+            return Err(Self::MISUSED);
+        }
+        // SAFETY: the context keeps the initialised memory alive, only this slot points to it, and no copy is running.
+        unsafe { &mut *self.host }
+            .get_mut(range)
+            .ok_or(Self::MISUSED)
+    }
+
+    fn lend(&mut self, range: &Range<usize>) -> Result<*mut c_void, Failure> {
+        self.is_busy = true;
+        let start = self.host.cast::<u8>().wrapping_add(range.start);
+        let fits = range.end <= self.host.len();
+        fits.then_some(start.cast()).ok_or(Self::MISUSED)
+    }
+
+    /// Queues a copy to the device.
+    pub(crate) fn send(&mut self, from: Range<usize>, to: u64) -> Result<(), Failure> {
+        let host = self.lend(&from)?;
+        // SAFETY: the range is inside the buffer, which is left alone until the copy is done.
+        unsafe { call!(cuMemcpyHtoDAsync_v2(to, host, from.len(), self.stream.0)) }
+    }
+
+    /// Queues a copy from the device.
+    pub(crate) fn receive(&mut self, from: u64, to: Range<usize>) -> Result<(), Failure> {
+        let host = self.lend(&to)?;
+        // SAFETY: the range is inside the buffer, which is left alone until the copy is done.
+        unsafe { call!(cuMemcpyDtoHAsync_v2(host, from, to.len(), self.stream.0)) }
+    }
+
+    /// Marks the end of this slot's work on the stream.
+    pub(crate) fn record(&mut self) -> Result<(), Failure> {
+        // SAFETY: event and stream live as long as the context.
+        unsafe { call!(cuEventRecord(self.event, self.stream.0)) }
+    }
+
+    /// Whether the work before [`Slot::record`], which must follow the last copy, has finished.
+    pub(crate) fn is_done(&mut self) -> Result<bool, Failure> {
+        // SAFETY: the event lives as long as the context.
+        self.is_busy = !is_ready(unsafe { call!(cuEventQuery(self.event)) })?;
+        Ok(!self.is_busy)
+    }
+}

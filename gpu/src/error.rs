@@ -1,0 +1,117 @@
+//! Why no GPU can be used, and why an operation on one failed.
+
+use thiserror::Error;
+
+/// Why no GPU was found, or why one did not start.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Unavailable {
+    /// No CUDA library could be loaded.
+    #[error("no NVIDIA driver is installed")]
+    NoDriver,
+    /// The library is the CUDA toolkit's stub for linking.
+    #[error("the CUDA library is a stub")]
+    Stub,
+    /// The library lacks this function.
+    #[error("the CUDA library has no function {0}")]
+    MissingSymbol(&'static str),
+    /// The driver works and sees no GPU.
+    #[error("the NVIDIA driver found no GPU")]
+    NoDevice,
+    /// A driver call failed during start-up.
+    #[error("CUDA did not start: {0}")]
+    InitFailed(String),
+    /// A copy or a kernel failed or gave wrong bytes.
+    #[error("the GPU failed its self-test: {0}")]
+    SelfTestFailed(String),
+}
+
+impl Unavailable {
+    /// A stable code for logs and responses.
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::NoDriver => "gpu_no_driver",
+            Self::Stub => "gpu_stub_driver",
+            Self::MissingSymbol(_) => "gpu_missing_symbol",
+            Self::NoDevice => "gpu_no_device",
+            Self::InitFailed(_) => "gpu_init_failed",
+            Self::SelfTestFailed(_) => "gpu_self_test_failed",
+        }
+    }
+
+    /// What to do about it.
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::NoDriver => "install the NVIDIA driver; start a container with `--gpus all`",
+            Self::Stub => "remove the CUDA toolkit's `stubs` folder from LD_LIBRARY_PATH",
+            Self::MissingSymbol(_) => "install an NVIDIA driver for CUDA 12.0 or later",
+            Self::NoDevice => "check `nvidia-smi` and CUDA_VISIBLE_DEVICES",
+            Self::InitFailed(_) => {
+                "check `nvidia-smi`: the GPU needs free memory, compute capability 7.5 and a driver for CUDA 12.0, or later"
+            }
+            Self::SelfTestFailed(_) => {
+                "check the GPU with `nvidia-smi -q`; if it is healthy, report this with its model and driver version"
+            }
+        }
+    }
+}
+
+/// Why an operation on an open GPU failed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum GpuError {
+    /// The budget has no room for the buffer.
+    #[error("the GPU's memory budget is used up")]
+    Full,
+    /// The driver refused memory. The budget has shrunk to what the pool holds.
+    #[error("the GPU is out of memory")]
+    OutOfMemory,
+    /// The GPU failed or stopped responding. Every later call fails too.
+    #[error("the GPU is lost: {0}")]
+    Lost(String),
+    /// An IPC handle was refused.
+    #[error("the CUDA IPC handle cannot be opened: {0}")]
+    Import(String),
+    /// A piece lies outside its memory, or source and target differ in length.
+    #[error("a range lies outside its GPU memory, or source and target differ in length")]
+    Range,
+    /// Beyond [`PIECES_MAX`](crate::PIECES_MAX) or [`TRANSFER_BYTES_MAX`](crate::TRANSFER_BYTES_MAX).
+    #[error("the GPU transfer has too many pieces or bytes")]
+    TooLarge,
+    /// The memory belongs to another GPU.
+    #[error("the memory is on another GPU")]
+    OtherGpu,
+    /// The kernels cannot encode or decode this block. Nothing was written.
+    #[error("the GPU's kernels do not support this block")]
+    Unsupported,
+}
+
+impl GpuError {
+    /// A stable code for logs and responses.
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Full => "gpu_full",
+            Self::OutOfMemory => "gpu_out_of_memory",
+            Self::Lost(_) => "gpu_lost",
+            Self::Import(_) => "gpu_import",
+            Self::Range => "gpu_range",
+            Self::TooLarge => "gpu_too_large",
+            Self::OtherGpu => "gpu_other",
+            Self::Unsupported => "gpu_unsupported",
+        }
+    }
+
+    /// What to do about it.
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Full => "free some blocks, or raise the GPU's budget",
+            Self::OutOfMemory => "lower the GPU's budget, or the memory use of other processes",
+            Self::Lost(_) => "check the GPU with `nvidia-smi`, then restart the node",
+            Self::Import(_) => {
+                "export a `cuMemAlloc` allocation on this GPU from another process on this machine"
+            }
+            Self::Range => "check offsets and lengths against the allocation and the block size",
+            Self::TooLarge => "move fewer blocks in one request",
+            Self::OtherGpu => "copy through host memory",
+            Self::Unsupported => "encode or decode the block on the host",
+        }
+    }
+}

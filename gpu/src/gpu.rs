@@ -1,0 +1,311 @@
+//! The handle to an open GPU.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+use crate::driver::{Context, Failure, narrow, wide};
+use crate::lane::Job;
+use crate::pool::Taken;
+use crate::step::{self, Step};
+use crate::worker::{self, Command, Shared, Track};
+use crate::{Buffer, GpuError, GpuInfo, HANDLE_BYTES, IMPORTS_MAX, Import, Place, Unavailable};
+
+/// Most bytes of one download, or of a block to encode or decode.
+pub const TRANSFER_BYTES_MAX: u64 = 1 << 30;
+/// Most operations that are queued or running. Further callers wait.
+const QUEUE_MAX: usize = 256;
+/// How long the driver may take to create a context and compile the kernels.
+const START_LIMIT: Duration = Duration::from_secs(120);
+const STALL_LIMIT: Duration = Duration::from_secs(30);
+/// The stall limit is counted in this many separate waits, so that a pause of the whole process uses up only one.
+const STALL_TICKS: u32 = 30;
+
+/// A handle to the thread that drives one GPU. The thread ends, and frees the GPU's memory, when the last handle, [`Buffer`],
+/// [`Import`] and [`Place`] is dropped.
+///
+/// Operations that are in flight together run in any order. Dropping a future is safe, but its work may still run. All of them need
+/// a Tokio runtime with timers.
+#[derive(Clone, Debug)]
+pub struct Gpu(Arc<Handle>);
+
+#[derive(Debug)]
+struct Handle {
+    shared: Arc<Shared>,
+    /// Bounded by the two semaphores: a command is an operation, or closes an import.
+    commands: mpsc::Sender<Command>,
+    queue: Arc<Semaphore>,
+    imports: Arc<Semaphore>,
+    stall_limit: Mutex<Duration>,
+}
+
+impl Gpu {
+    /// Starts a GPU and tests its copies and kernels. Buffers may take up to `budget` bytes, rounded down to pages. Transfers are
+    /// staged in pinned memory if `pin_memory` is set and the driver grants it.
+    ///
+    /// # Errors
+    /// [`Unavailable`] says what failed.
+    pub async fn open(info: GpuInfo, budget: u64, pin_memory: bool) -> Result<Self, Unavailable> {
+        let thread = std::thread::Builder::new().name(format!("gpu-{}", info.ordinal));
+        let (commands, received) = mpsc::channel();
+        let (started, outcome) = oneshot::channel();
+        let shared = Arc::new(Shared::new(info, budget));
+        let gpu = Self(Arc::new(Handle {
+            shared: Arc::clone(&shared),
+            commands,
+            queue: Arc::new(Semaphore::new(QUEUE_MAX)),
+            imports: Arc::new(Semaphore::new(IMPORTS_MAX)),
+            stall_limit: Mutex::new(STALL_LIMIT),
+        }));
+        thread
+            .spawn(move || worker::run(&shared, pin_memory, &received, started))
+            .map_err(|error| Unavailable::InitFailed(error.to_string()))?;
+        let Ok(Ok(outcome)) = tokio::time::timeout(START_LIMIT, outcome).await else {
+            return Err(Unavailable::InitFailed("the driver did not respond".into()));
+        };
+        outcome?;
+        let tested = crate::self_test::run(&gpu).await;
+        tested.map_err(|error| Unavailable::SelfTestFailed(error.to_string()))?;
+        Ok(gpu)
+    }
+
+    /// Which GPU this is.
+    pub fn info(&self) -> &GpuInfo {
+        &self.shared().info
+    }
+
+    /// Whether transfers are staged in pinned memory.
+    pub fn is_pinned(&self) -> bool {
+        self.shared().is_pinned.load(Relaxed)
+    }
+
+    /// The bytes that buffers may take. Shrinks on [`GpuError::OutOfMemory`].
+    pub fn budget(&self) -> u64 {
+        self.shared().pool.lock().budget
+    }
+
+    /// The bytes that buffers take, in whole pages.
+    pub fn used(&self) -> u64 {
+        self.shared().pool.lock().used
+    }
+
+    /// The bytes that the pool has taken from the driver.
+    pub fn held(&self) -> u64 {
+        self.shared().pool.lock().held
+    }
+
+    /// The device's free memory, read about once a second.
+    pub fn free_bytes(&self) -> u64 {
+        self.shared().free_bytes.load(Relaxed)
+    }
+
+    /// Sets how long an operation may wait without any progress before the GPU counts as lost. The default is 30 seconds.
+    pub fn set_stall_limit(&self, limit: Duration) {
+        *self.0.stall_limit.lock() = limit;
+    }
+
+    /// [`GpuError::Lost`], if the GPU is lost.
+    pub fn loss(&self) -> Option<GpuError> {
+        self.shared().loss.borrow().clone()
+    }
+
+    /// Waits until the GPU is lost. An idle GPU is checked about once a second.
+    pub async fn lost(&self) -> GpuError {
+        let mut changes = self.shared().loss.subscribe();
+        loop {
+            if let Some(loss) = self.loss() {
+                return loss;
+            }
+            // Cannot fail: `self` holds the sender.
+            changes.changed().await.ok();
+        }
+    }
+
+    /// Takes `len` bytes from the pool. Fragmentation never makes it fail.
+    ///
+    /// # Errors
+    /// [`GpuError::Full`], [`GpuError::OutOfMemory`] or [`GpuError::Lost`].
+    pub async fn allocate(&self, len: u64) -> Result<Buffer, GpuError> {
+        self.loss().map_or(Ok(()), Err)?;
+        let taken = self.shared().pool.lock().take(len)?;
+        match taken {
+            Taken::Pages(pages) => Ok(Buffer::new(self.clone(), pages, len)),
+            Taken::Needs(_) => {
+                self.call(move |gpu, context| gpu.grow(context, len))
+                    .await?
+            }
+        }
+    }
+
+    fn grow(self, context: &mut Context, len: u64) -> Result<Result<Buffer, GpuError>, Failure> {
+        loop {
+            let taken = self.shared().pool.lock().take(len);
+            let bytes = match taken {
+                Ok(Taken::Needs(bytes)) => bytes,
+                Ok(Taken::Pages(pages)) => return Ok(Ok(Buffer::new(self, pages, len))),
+                Err(error) => return Ok(Err(error)),
+            };
+            let allocated = context.allocate(bytes);
+            let mut pool = self.shared().pool.lock();
+            match allocated {
+                Ok(address) => pool.add_chunk(address, bytes),
+                Err(failure) if failure.is_out_of_memory() => {
+                    pool.budget = pool.held;
+                    return Ok(Err(GpuError::OutOfMemory));
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Maps the allocation that another process exported with `cuIpcGetMemHandle`.
+    ///
+    /// # Errors
+    /// [`GpuError::Import`] or [`GpuError::Lost`].
+    pub async fn import(&self, handle: [u8; HANDLE_BYTES]) -> Result<Import, GpuError> {
+        let permit = Arc::clone(&self.0.imports)
+            .try_acquire_owned()
+            .map_err(|_| GpuError::Import(format!("{IMPORTS_MAX} handles are already open")))?;
+        self.call(move |gpu, context| match context.import(handle) {
+            Ok(range) => Ok(Ok(Import::new(gpu, range, Some(permit)))),
+            Err(failure) => {
+                context.probe()?;
+                Ok(Err(GpuError::Import(failure.to_string())))
+            }
+        })
+        .await?
+    }
+
+    pub(crate) fn close(&self, address: u64) {
+        // Closing may fail because the exporter has died, which does not harm this GPU.
+        let close =
+            move |context: &mut Context| context.close(address).or_else(|_| context.probe());
+        self.send(Command::Call(Box::new(close)));
+    }
+
+    /// Copies the concatenation of `from` to the device.
+    ///
+    /// # Errors
+    /// [`GpuError::Range`] if the lengths differ, [`GpuError::OtherGpu`] or [`GpuError::Lost`].
+    pub async fn upload(&self, from: Vec<Bytes>, to: Place) -> Result<(), GpuError> {
+        if wide(from.iter().map(Bytes::len).sum()) != to.len() {
+            return Err(GpuError::Range);
+        }
+        let steps = step::upload(from, &to);
+        self.transfer(Track::Up, steps, vec![to], 0).await.map(drop)
+    }
+
+    /// Copies from the device.
+    ///
+    /// # Errors
+    /// [`GpuError::TooLarge`], [`GpuError::OtherGpu`] or [`GpuError::Lost`].
+    pub async fn download(&self, from: Place) -> Result<Bytes, GpuError> {
+        if from.len() > TRANSFER_BYTES_MAX {
+            return Err(GpuError::TooLarge);
+        }
+        let (steps, len) = (step::download(&from), narrow(from.len()));
+        let output = self.transfer(Track::Down, steps, vec![from], len).await?;
+        Ok(output.into())
+    }
+
+    /// Copies within the device. If the places overlap, the target's contents are unspecified.
+    ///
+    /// # Errors
+    /// [`GpuError::Range`] if the lengths differ, [`GpuError::OtherGpu`] or [`GpuError::Lost`].
+    pub async fn copy(&self, from: Place, to: Place) -> Result<(), GpuError> {
+        if from.len() != to.len() {
+            return Err(GpuError::Range);
+        }
+        let steps = step::copy(&from, &to);
+        let copied = self.transfer(Track::Within, steps, vec![from, to], 0);
+        copied.await.map(drop)
+    }
+
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.0.shared
+    }
+
+    pub(crate) async fn transfer(
+        &self,
+        track: Track,
+        steps: Vec<Step>,
+        places: Vec<Place>,
+        output_bytes: usize,
+    ) -> Result<Vec<u8>, GpuError> {
+        if !places.iter().all(|place| place.is_on(self)) {
+            return Err(GpuError::OtherGpu);
+        }
+        if steps.is_empty() {
+            return self.loss().map_or(Ok(Vec::new()), Err);
+        }
+        self.submit(track, |reply, permit| {
+            let job = Job {
+                steps: steps.into(),
+                output: Vec::with_capacity(output_bytes),
+                reply,
+                held: (places, permit),
+            };
+            Command::Transfer(track, job)
+        })
+        .await
+    }
+
+    /// Runs `work` on the GPU's thread. If it fails, the GPU is lost.
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Self, &mut Context) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, GpuError> {
+        let gpu = self.clone();
+        self.submit(Track::Calls, |reply, permit| {
+            Command::Call(Box::new(move |context| {
+                // If the caller has stopped waiting, dropping the result releases it.
+                drop((reply.send(work(gpu, context)?), permit));
+                Ok(())
+            }))
+        })
+        .await
+    }
+
+    async fn submit<T>(
+        &self,
+        track: Track,
+        command: impl FnOnce(oneshot::Sender<T>, OwnedSemaphorePermit) -> Command,
+    ) -> Result<T, GpuError> {
+        self.loss().map_or(Ok(()), Err)?;
+        let replied = async {
+            let permit = Arc::clone(&self.0.queue).acquire_owned().await.ok()?;
+            let (reply, result) = oneshot::channel();
+            self.send(command(reply, permit));
+            result.await.ok()
+        };
+        tokio::select! {
+            biased;
+            Some(result) = replied => Ok(result),
+            loss = self.lost() => Err(loss),
+            () = self.stalled(track) => Err(self.lost().await),
+        }
+    }
+
+    fn send(&self, command: Command) {
+        // Fails only after the loss of the GPU, which the caller also waits for.
+        drop(self.0.commands.send(command));
+    }
+
+    /// Marks the GPU lost once the track has stood still for the stall limit. This is done here because the thread itself may be
+    /// stuck in the driver.
+    async fn stalled(&self, track: Track) {
+        let (limit, progress) = (*self.0.stall_limit.lock(), self.shared().progress(track));
+        let mut ticks = 0;
+        while ticks < STALL_TICKS {
+            let before = progress.load(Relaxed);
+            tokio::time::sleep(limit / STALL_TICKS).await;
+            let has_moved = progress.load(Relaxed) != before;
+            ticks = if has_moved { 0 } else { ticks + 1 };
+        }
+        self.shared().lose(format!("no progress for {limit:?}"));
+    }
+}

@@ -1,0 +1,24 @@
+//! NVIDIA GPUs: discovery, device memory, transfers, CUDA IPC and codec kernels.
+//!
+//! The driver is loaded at run time, so the crate builds and runs without CUDA. [`discover`] lists the GPUs and [`Gpu::open`] starts
+//! one. Device memory is a [`Buffer`] from the GPU's own pool or an [`Import`] of another process's allocation; transfers address
+//! either through a [`Place`].
+
+mod codec;
+mod driver;
+mod error;
+mod gpu;
+mod info;
+mod lane;
+mod memory;
+mod pool;
+mod self_test;
+mod step;
+mod worker;
+
+pub use driver::{HANDLE_BYTES, discover};
+pub use error::{GpuError, Unavailable};
+pub use gpu::{Gpu, TRANSFER_BYTES_MAX};
+pub use info::{GpuInfo, Uuid};
+pub use memory::{Buffer, IMPORTS_MAX, Import, PIECES_MAX, Place};
+pub use pool::{CHUNK_BYTES, PAGE_BYTES};

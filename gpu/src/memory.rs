@@ -1,0 +1,237 @@
+//! Owners of device memory, and lists of ranges in it that keep their owners alive.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::{Gpu, GpuError};
+
+/// Most pieces in one [`Place`], after neighbours are merged.
+pub const PIECES_MAX: usize = 1 << 20;
+/// Most imports that one GPU has open.
+pub const IMPORTS_MAX: usize = 4096;
+
+/// A range of device memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Piece {
+    /// Where its allocation starts. One copy must not span two allocations, even adjacent ones.
+    base: u64,
+    pub(crate) address: u64,
+    pub(crate) len: u64,
+}
+
+impl Piece {
+    pub(crate) const fn whole(address: u64, len: u64) -> Self {
+        Self {
+            base: address,
+            address,
+            len,
+        }
+    }
+
+    /// Removes and returns up to `len` bytes.
+    pub(crate) fn split_front(&mut self, len: u64) -> Self {
+        let len = len.min(self.len);
+        let front = Self { len, ..*self };
+        self.address += len;
+        self.len -= len;
+        front
+    }
+
+    /// Grows by `next` if that follows directly.
+    pub(crate) fn absorb(&mut self, next: Self) -> bool {
+        let follows = self.base == next.base && self.address + self.len == next.address;
+        if follows {
+            self.len += next.len;
+        }
+        follows
+    }
+}
+
+/// Releases device memory when it is dropped.
+#[derive(Debug)]
+struct Owner {
+    gpu: Gpu,
+    memory: Memory,
+}
+
+#[derive(Debug)]
+enum Memory {
+    Pages(Vec<Piece>),
+    Imported {
+        address: u64,
+        _counted: OwnedSemaphorePermit,
+    },
+    /// Freed with the context.
+    Fixed,
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        match &self.memory {
+            Memory::Pages(pieces) => {
+                let mut pool = self.gpu.shared().pool.lock();
+                pieces.iter().for_each(|piece| pool.give_back(*piece));
+            }
+            Memory::Imported { address, .. } => self.gpu.close(*address),
+            Memory::Fixed => {}
+        }
+    }
+}
+
+/// Memory from a GPU's pool, with arbitrary initial contents. Clones share it; it is freed with the last clone or [`Place`].
+#[derive(Clone, Debug)]
+pub struct Buffer {
+    owner: Arc<Owner>,
+    len: u64,
+}
+
+impl Buffer {
+    pub(crate) fn new(gpu: Gpu, pages: Vec<Piece>, len: u64) -> Self {
+        let memory = Memory::Pages(pages);
+        let owner = Arc::new(Owner { gpu, memory });
+        Self { owner, len }
+    }
+
+    /// The length that was asked for.
+    pub const fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Whether the length is 0.
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// The GPU that holds it.
+    pub fn gpu(&self) -> &Gpu {
+        &self.owner.gpu
+    }
+
+    /// All of it.
+    pub fn place(&self) -> Place {
+        let mut place = Place::new();
+        if let Memory::Pages(pages) = &self.owner.memory {
+            for mut run in pages.iter().copied() {
+                place.add(run.split_front(self.len - place.len));
+            }
+        }
+        place.hold(&self.owner);
+        place
+    }
+}
+
+/// Another process's allocation, mapped through CUDA IPC. Clones share it; it is unmapped with the last clone or [`Place`].
+#[derive(Clone, Debug)]
+pub struct Import {
+    owner: Arc<Owner>,
+    range: Range<u64>,
+}
+
+impl Import {
+    /// Without a permit, the range is the context's own and is never unmapped.
+    pub(crate) fn new(gpu: Gpu, range: Range<u64>, permit: Option<OwnedSemaphorePermit>) -> Self {
+        let memory = permit.map_or(Memory::Fixed, |permit| Memory::Imported {
+            address: range.start,
+            _counted: permit,
+        });
+        let owner = Arc::new(Owner { gpu, memory });
+        Self { owner, range }
+    }
+
+    /// The size of the whole allocation, as the driver reports it.
+    pub const fn len(&self) -> u64 {
+        self.range.end.saturating_sub(self.range.start)
+    }
+
+    /// Whether the length is 0.
+    pub const fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The GPU that mapped it.
+    pub fn gpu(&self) -> &Gpu {
+        &self.owner.gpu
+    }
+}
+
+/// An ordered list of checked ranges in buffers and imports: the source or target of a transfer. It keeps its memory alive.
+#[derive(Clone, Debug, Default)]
+pub struct Place {
+    pub(crate) pieces: Vec<Piece>,
+    /// By the address of the owner.
+    owners: BTreeMap<usize, Arc<Owner>>,
+    len: u64,
+}
+
+impl Place {
+    /// An empty place.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Appends `len` bytes that start `offset` bytes into the import.
+    ///
+    /// # Errors
+    /// [`GpuError::Range`] or [`GpuError::TooLarge`]; the place is unchanged.
+    pub fn push(&mut self, import: &Import, offset: u64, len: u64) -> Result<(), GpuError> {
+        if offset.checked_add(len).is_none_or(|end| end > import.len()) {
+            return Err(GpuError::Range);
+        }
+        if self.pieces.len() >= PIECES_MAX {
+            return Err(GpuError::TooLarge);
+        }
+        let base = import.range.start;
+        let address = base + offset;
+        self.add(Piece { base, address, len });
+        self.hold(&import.owner);
+        Ok(())
+    }
+
+    /// Appends another place.
+    ///
+    /// # Errors
+    /// [`GpuError::TooLarge`]; the place is unchanged.
+    pub fn append(&mut self, other: Self) -> Result<(), GpuError> {
+        if self.pieces.len() + other.pieces.len() > PIECES_MAX {
+            return Err(GpuError::TooLarge);
+        }
+        other.pieces.into_iter().for_each(|piece| self.add(piece));
+        self.owners.extend(other.owners);
+        Ok(())
+    }
+
+    /// The bytes of all pieces.
+    pub const fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Whether the length is 0.
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub(crate) fn is_on(&self, gpu: &Gpu) -> bool {
+        let mut owners = self.owners.values();
+        owners.all(|owner| std::ptr::eq(owner.gpu.shared(), gpu.shared()))
+    }
+
+    fn add(&mut self, piece: Piece) {
+        self.len += piece.len;
+        if piece.len > 0
+            && !self
+                .pieces
+                .last_mut()
+                .is_some_and(|last| last.absorb(piece))
+        {
+            self.pieces.push(piece);
+        }
+    }
+
+    fn hold(&mut self, owner: &Arc<Owner>) {
+        let entry = self.owners.entry(Arc::as_ptr(owner).addr());
+        entry.or_insert_with(|| Arc::clone(owner));
+    }
+}

@@ -1,0 +1,90 @@
+//! The test that a GPU passes before it is used: each kind of copy, and each kernel against the CPU.
+
+use std::error::Error;
+
+use bytes::Bytes;
+use ultrakv_cache::codec::{Codec, Decoder, Encoder, Frame, RawBlock};
+use ultrakv_cache::layout::{BlockKind, BlockLayout, Dtype};
+
+use crate::driver::{narrow, wide};
+use crate::{Gpu, GpuError, Import, Place};
+
+type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
+
+const LAYOUT: BlockLayout = BlockLayout {
+    kind: BlockKind::Kv,
+    dtype: Dtype::Bf16,
+    layers: 1,
+    kv_heads: 1,
+    head_size: 16,
+};
+const TOKENS: u32 = 48;
+/// The size of a block of that shape.
+const BLOCK_BYTES: u64 = 3072;
+/// Enough pieces for the gather and scatter kernel.
+const PIECES: u64 = 16;
+
+pub(crate) async fn run(gpu: &Gpu) -> Outcome {
+    // Outside the pool, whose budget may be 0.
+    let start = gpu
+        .call(|_, context| context.allocate(3 * BLOCK_BYTES))
+        .await?;
+    let memory = Import::new(gpu.clone(), start..start + 3 * BLOCK_BYTES, None);
+    // Numbers of both signs from 1/128 to 2.
+    let numbers = (0..BLOCK_BYTES / 2).flat_map(|index| {
+        let [_, low, high, ..] = (index * index * 0x9e37_79b9).to_le_bytes();
+        [low, high & 0x83 | 0x3c]
+    });
+    let block: Bytes = numbers.collect();
+    copies(gpu, &memory, &block).await?;
+    for codec in [Codec::Int8, Codec::Fp8] {
+        codecs(gpu, range(&memory, 0, BLOCK_BYTES)?, codec, &block).await?;
+    }
+    Ok(())
+}
+
+fn range(memory: &Import, offset: u64, len: u64) -> Result<Place, GpuError> {
+    let mut place = Place::new();
+    place.push(memory, offset, len).map(|()| place)
+}
+
+fn compare(what: &str, found: &[u8], expected: &[u8]) -> Outcome {
+    if found == expected {
+        return Ok(());
+    }
+    Err(format!("{what} gave wrong bytes").into())
+}
+
+async fn copies(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
+    let (whole, front) = (
+        range(memory, 0, memory.len())?,
+        range(memory, 0, BLOCK_BYTES)?,
+    );
+    let mut expected = block.repeat(3);
+    gpu.upload(vec![block.clone(); 3], whole.clone()).await?;
+    compare("a copy", &gpu.download(whole.clone()).await?, &expected)?;
+
+    // Pieces with gaps between them, every second one unaligned.
+    let (mut pieces, len) = (Place::new(), BLOCK_BYTES / PIECES);
+    for (index, part) in block.chunks(narrow(len)).enumerate() {
+        let offset = BLOCK_BYTES + wide(index) * (len + 32) + wide(index % 2) + 16;
+        pieces.push(memory, offset, len)?;
+        expected.splice(narrow(offset)..narrow(offset + len), part.iter().copied());
+    }
+    gpu.copy(front, pieces.clone()).await?;
+    compare("scatter", &gpu.download(whole).await?, &expected)?;
+    compare("gather", &gpu.download(pieces).await?, block)
+}
+
+async fn codecs(gpu: &Gpu, place: Place, codec: Codec, block: &Bytes) -> Outcome {
+    let (mut payload, mut decoded) = (Vec::new(), vec![0; block.len()]);
+    Encoder::default().encode(codec, &RawBlock::new(LAYOUT, TOKENS, block), &mut payload)?;
+    Decoder::default().decode(&Frame::parse(&payload)?, &payload, &mut decoded)?;
+
+    gpu.upload(vec![block.clone()], place.clone()).await?;
+    let encoded = gpu.encode(place.clone(), codec, LAYOUT, TOKENS, 0).await?;
+    compare(&format!("{codec} encoding"), &encoded, &payload)?;
+    gpu.decode(encoded, place.clone()).await?;
+    let found = gpu.download(place).await?;
+    compare(&format!("{codec} decoding"), &found, &decoded)
+}

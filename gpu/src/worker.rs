@@ -1,0 +1,185 @@
+//! The thread that makes all driver calls of one GPU.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+
+use crate::driver::{Context, Failure};
+use crate::lane::{Job, Lane};
+use crate::pool::Pool;
+use crate::step::STEP_BYTES;
+use crate::{GpuError, GpuInfo, Unavailable};
+
+/// The pause between polls of unfinished work doubles from the first to the second.
+const POLL_MIN: Duration = Duration::from_micros(20);
+const POLL_MAX: Duration = Duration::from_millis(1);
+/// How often the GPU's health and free memory are read.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The kinds of work that make progress independently.
+#[derive(Clone, Copy)]
+pub(crate) enum Track {
+    Up,
+    Down,
+    Within,
+    Calls,
+}
+
+/// Returning an error marks the GPU lost.
+pub(crate) type Call = Box<dyn FnOnce(&mut Context) -> Result<(), Failure> + Send>;
+
+pub(crate) enum Command {
+    Call(Call),
+    Transfer(Track, Job),
+}
+
+/// What the thread and the handles share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) info: GpuInfo,
+    pub(crate) pool: Mutex<Pool>,
+    pub(crate) loss: watch::Sender<Option<GpuError>>,
+    pub(crate) is_pinned: AtomicBool,
+    pub(crate) free_bytes: AtomicU64,
+    progress: [AtomicU64; 4],
+}
+
+impl Shared {
+    pub(crate) fn new(info: GpuInfo, budget: u64) -> Self {
+        Self {
+            info,
+            pool: Mutex::new(Pool::new(budget)),
+            loss: watch::Sender::new(None),
+            is_pinned: AtomicBool::new(false),
+            free_bytes: AtomicU64::new(0),
+            progress: Default::default(),
+        }
+    }
+
+    /// Counts finished steps or calls.
+    pub(crate) const fn progress(&self, track: Track) -> &AtomicU64 {
+        let [up, down, within, calls] = &self.progress;
+        match track {
+            Track::Up => up,
+            Track::Down => down,
+            Track::Within => within,
+            Track::Calls => calls,
+        }
+    }
+
+    /// Marks the GPU lost. The first reason stays.
+    pub(crate) fn lose(&self, reason: String) {
+        self.loss.send_modify(|loss| {
+            loss.get_or_insert(GpuError::Lost(reason));
+        });
+    }
+}
+
+struct Worker<'a> {
+    shared: &'a Shared,
+    lanes: [(Track, Lane); 3],
+    context: Context,
+}
+
+/// Serves commands until every handle is dropped or the GPU is lost.
+pub(crate) fn run(
+    shared: &Shared,
+    pin: bool,
+    commands: &Receiver<Command>,
+    started: oneshot::Sender<Result<(), Unavailable>>,
+) {
+    let mut worker = match Worker::new(shared, pin) {
+        Ok(worker) => worker,
+        Err(reason) => return drop(started.send(Err(reason))),
+    };
+    drop(started.send(Ok(())));
+    if let Err(failure) = worker.serve(commands) {
+        shared.lose(failure.to_string());
+    }
+    if shared.loss.borrow().is_some() {
+        // Queued copies may still touch the staging memory, and a driver call may hang.
+        std::mem::forget(worker.context);
+    }
+}
+
+impl<'a> Worker<'a> {
+    fn new(shared: &'a Shared, pin: bool) -> Result<Self, Unavailable> {
+        let mut context = Context::new(shared.info.ordinal)?;
+        let lanes = [
+            (Track::Up, Lane::new(&mut context, STEP_BYTES, pin)?),
+            (Track::Down, Lane::new(&mut context, STEP_BYTES, pin)?),
+            (Track::Within, Lane::new(&mut context, 0, pin)?),
+        ];
+        shared.is_pinned.store(context.is_pinned(), Relaxed);
+        shared.free_bytes.store(context.free_bytes()?, Relaxed);
+        Ok(Self {
+            shared,
+            lanes,
+            context,
+        })
+    }
+
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "paces the probes of a real device"
+    )]
+    fn serve(&mut self, commands: &Receiver<Command>) -> Result<(), Failure> {
+        let (mut pause, mut probed) = (PROBE_INTERVAL, Instant::now());
+        loop {
+            let received = commands.recv_timeout(pause);
+            if self.shared.loss.borrow().is_some() {
+                return Ok(());
+            }
+            match received {
+                Ok(command) => self.accept(command)?,
+                Err(RecvTimeoutError::Timeout) => {}
+                // A job holds a handle through its places, so no work is left.
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            }
+            let has_advanced = self.advance()?;
+            pause = if self.lanes.iter().all(|(_, lane)| lane.is_idle()) {
+                PROBE_INTERVAL
+            } else if has_advanced {
+                Duration::ZERO
+            } else {
+                (pause * 2).clamp(POLL_MIN, POLL_MAX)
+            };
+            if probed.elapsed() >= PROBE_INTERVAL {
+                probed = Instant::now();
+                self.context.probe()?;
+                let free_bytes = self.context.free_bytes()?;
+                self.shared.free_bytes.store(free_bytes, Relaxed);
+            }
+        }
+    }
+
+    fn accept(&mut self, command: Command) -> Result<(), Failure> {
+        let [(_, up), (_, down), (_, within)] = &mut self.lanes;
+        match command {
+            Command::Transfer(Track::Up, job) => up.push(job),
+            Command::Transfer(Track::Down, job) => down.push(job),
+            Command::Transfer(_, job) => within.push(job),
+            Command::Call(call) => {
+                call(&mut self.context)?;
+                self.shared.progress(Track::Calls).fetch_add(1, Relaxed);
+            }
+        }
+        Ok(())
+    }
+
+    /// Finishes and starts at most one step a lane, so that none holds up the others.
+    fn advance(&mut self) -> Result<bool, Failure> {
+        let mut has_advanced = false;
+        for (track, lane) in &mut self.lanes {
+            if lane.finish_step()? {
+                self.shared.progress(*track).fetch_add(1, Relaxed);
+                has_advanced = true;
+            }
+            has_advanced |= lane.start_step(&self.context)?;
+        }
+        Ok(has_advanced)
+    }
+}
