@@ -1,0 +1,202 @@
+//! Devices, with their contexts, streams and events.
+//!
+//! Queued work runs only when it is waited for, and the first query of an event always reports it as unfinished. A caller that
+//! forgets to wait therefore reads stale bytes every time.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use crate::control::Control;
+use crate::host::Host;
+use crate::launch::Launch;
+use crate::memory::Memory;
+use crate::ptx::Kernel;
+use crate::{Result, Status, require};
+
+pub(crate) enum Work {
+    Upload(Host, u64),
+    Download(u64, Host),
+    Copy { from: u64, to: u64, len: usize },
+    Launch(Launch),
+    Record(usize),
+}
+
+#[derive(Default)]
+struct Event {
+    /// The stream that has not reached it yet.
+    pending: Option<usize>,
+    was_queried: bool,
+}
+
+/// A device and its primary context.
+pub(crate) struct Device {
+    pub(crate) ordinal: u8,
+    pub(crate) control: Arc<Control>,
+    pub(crate) retained: usize,
+    pub(crate) memory: Memory,
+    pub(crate) modules: BTreeMap<usize, Vec<Arc<Kernel>>>,
+    pub(crate) functions: BTreeMap<usize, Arc<Kernel>>,
+    pub(crate) pinned: BTreeMap<usize, Vec<u8>>,
+    streams: BTreeMap<usize, VecDeque<Work>>,
+    events: BTreeMap<usize, Event>,
+    /// An error that every later call returns.
+    sticky: Option<Status>,
+    last_handle: usize,
+}
+
+impl Device {
+    pub(crate) fn new(ordinal: u8, control: Arc<Control>) -> Self {
+        Self {
+            ordinal,
+            control,
+            retained: 0,
+            memory: Memory::new(ordinal),
+            modules: BTreeMap::new(),
+            functions: BTreeMap::new(),
+            pinned: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            events: BTreeMap::new(),
+            sticky: None,
+            last_handle: usize::from(ordinal) << 40,
+        }
+    }
+
+    pub(crate) fn injects(&self, fault: &str) -> bool {
+        self.control.injects(fault, self.ordinal)
+    }
+
+    pub(crate) fn check(&mut self) -> Result {
+        if self.sticky.is_none() && self.injects("lost") {
+            self.sticky = Some(Status::LAUNCH_FAILED);
+        }
+        self.sticky.map_or(Ok(()), Err)
+    }
+
+    pub(crate) const fn handle(&mut self) -> usize {
+        self.last_handle += 16;
+        self.last_handle
+    }
+
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.control.device_bytes - self.memory.used()
+    }
+
+    pub(crate) fn create_stream(&mut self) -> usize {
+        let stream = self.handle();
+        self.streams.insert(stream, VecDeque::new());
+        stream
+    }
+
+    pub(crate) fn create_event(&mut self) -> usize {
+        let event = self.handle();
+        self.events.insert(event, Event::default());
+        event
+    }
+
+    pub(crate) fn destroy_stream(&mut self, stream: usize) -> Result {
+        while self.run_next(stream)? {}
+        self.streams.remove(&stream);
+        Ok(())
+    }
+
+    pub(crate) fn destroy_event(&mut self, event: usize) -> Result {
+        self.events
+            .remove(&event)
+            .map(drop)
+            .ok_or(Status::INVALID_HANDLE)
+    }
+
+    fn stream(&mut self, stream: usize) -> Result<&mut VecDeque<Work>> {
+        self.streams.get_mut(&stream).ok_or(Status::INVALID_HANDLE)
+    }
+
+    fn event(&mut self, event: usize) -> Result<&mut Event> {
+        self.events.get_mut(&event).ok_or(Status::INVALID_HANDLE)
+    }
+
+    /// Refuses a copy that leaves its allocation, on the device or in pinned memory.
+    pub(crate) fn validate(&mut self, work: &Work) -> Result {
+        let (ranges, len) = match *work {
+            Work::Upload(host, address) | Work::Download(address, host) => {
+                if let Some((base, pinned)) = self.pinned.range(..=host.address).next_back() {
+                    let room = pinned.len().saturating_sub(host.address - base);
+                    require(room == 0 || room >= host.len, Status::INVALID_VALUE)?;
+                }
+                ([address; 2], host.len)
+            }
+            Work::Copy { from, to, len } => ([from, to], len),
+            Work::Launch(_) | Work::Record(_) => return Ok(()),
+        };
+        let fits = |address| self.memory.range(address, len).is_ok();
+        require(ranges.into_iter().all(fits), Status::INVALID_VALUE)
+    }
+
+    pub(crate) fn enqueue(&mut self, stream: usize, work: Work) -> Result {
+        self.validate(&work)?;
+        self.stream(stream)?;
+        if let Work::Record(event) = work {
+            let event = self.event(event)?;
+            // CUDA allows recording an event again before it is reached, but UltraKV has no reason to.
+            require(event.pending.is_none(), Status::NOT_SUPPORTED)?;
+            (event.pending, event.was_queried) = (Some(stream), false);
+        }
+        self.stream(stream)?.push_back(work);
+        Ok(())
+    }
+
+    pub(crate) fn query_stream(&mut self, stream: usize) -> Result {
+        require(self.stream(stream)?.is_empty(), Status::NOT_READY)
+    }
+
+    pub(crate) fn query_event(&mut self, event: usize) -> Result {
+        if self.injects("no-wait") {
+            self.event(event)?.pending = None;
+        }
+        let was_queried = std::mem::replace(&mut self.event(event)?.was_queried, true);
+        let may_run = was_queried && !self.injects("stall");
+        while let Some(stream) = self.event(event)?.pending {
+            require(may_run && self.run_next(stream)?, Status::NOT_READY)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn synchronize(&mut self) -> Result {
+        for stream in self.streams.keys().copied().collect::<Vec<_>>() {
+            while self.run_next(stream)? {}
+        }
+        Ok(())
+    }
+
+    fn run_next(&mut self, stream: usize) -> Result<bool> {
+        let Some(work) = self.stream(stream)?.pop_front() else {
+            return Ok(false);
+        };
+        self.sticky = self.run(work).err();
+        self.sticky.map_or(Ok(true), Err)
+    }
+
+    pub(crate) fn run(&mut self, work: Work) -> Result {
+        match work {
+            Work::Upload(host, address) => self.memory.write(address, host.bytes()),
+            Work::Download(address, mut host) => {
+                self.memory.read(address, host.bytes_mut())?;
+                if let Some(first) = host.bytes_mut().first_mut() {
+                    *first ^= u8::from(self.injects("corrupt"));
+                }
+                Ok(())
+            }
+            Work::Copy { from, to, len } => {
+                let bytes = self.memory.range(from, len)?.to_vec();
+                self.memory.range(to, len)?.copy_from_slice(&bytes);
+                Ok(())
+            }
+            Work::Launch(launch) => launch.run(&mut self.memory),
+            Work::Record(event) => {
+                if let Ok(event) = self.event(event) {
+                    event.pending = None;
+                }
+                Ok(())
+            }
+        }
+    }
+}
