@@ -1,12 +1,13 @@
 //! The runtime of one node: a supervision tree that runs the cache core on real devices and clocks.
 //!
-//! This crate has the actors, handles, devices, clock and restart logic. It depends on `cache`, `config` and `disk`. Slots, services,
-//! protocols and models belong to higher crates.
+//! This crate has the actors, handles, devices, clock and restart logic. It depends on `cache`, `config`, `disk` and `gpu`. Slots,
+//! services, protocols and models belong to higher crates.
 //!
 //! ```text
 //!   node                      NodeSupervisor
 //!   ├─ cache                  CacheSupervisor
 //!   │  ├─ shard-0 .. shard-n  ShardActor     one cache::Shard and its device each
+//!   │  ├─ gpu-0 .. gpu-n      GpuActor       the blocks in one GPU each
 //!   │  ├─ eviction            EvictionActor  headroom, expiry, statistics
 //!   │  ├─ prefetch            PrefetchActor  fetches remote blocks before they are requested
 //!   │  └─ persistence         PersistenceActor  writes evicted blocks to disk, if that is enabled
@@ -24,6 +25,7 @@ pub mod device;
 mod domain;
 mod error;
 mod eviction;
+mod gpu;
 mod guest;
 mod handle;
 mod node;
@@ -45,6 +47,7 @@ pub use clock::{Clock, Deadline, UnixMs};
 pub use coder::{Coder, Encoding, Quality};
 pub use domain::Domain;
 pub use error::RequestError;
+pub use gpu::{GpuProblem, GpuReport, GpuShardReport, Gpus};
 pub use guest::{GuestFactory, GuestMessage, GuestPermit, GuestPort, GuestWorld, ShardGuest};
 pub use handle::{
     Admission, BlockPut, BlockWriter, BudgetError, CacheHandle, NEXT_MAX, PutError, Stored,

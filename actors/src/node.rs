@@ -13,6 +13,7 @@ use crate::clock::{Clock, Deadline};
 #[cfg(any(test, feature = "chaos"))]
 use crate::eviction::EvictionMsg;
 use crate::eviction::{EvictionActor, EvictionPort};
+use crate::gpu::{GpuActor, GpuTier};
 use crate::handle::{DiskTier, NodeLimits};
 use crate::persistence::PersistenceActor;
 use crate::placement::Placement;
@@ -27,7 +28,7 @@ use crate::shrinker::Shrinker;
 use crate::supervise::{
     ActorInfo, ActorState, ChildSpec, Family, Supervisor, SupervisorMsg, Tree, Upbringing,
 };
-use crate::{BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, telemetry};
+use crate::{BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, Gpus, telemetry};
 
 /// The root's path in the tree.
 const ROOT: &str = "node";
@@ -91,7 +92,19 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::start`].
-    pub async fn start_with(mut plan: NodePlan, disk: Option<Disk>) -> Result<Self, StartError> {
+    pub async fn start_with(plan: NodePlan, disk: Option<Disk>) -> Result<Self, StartError> {
+        Self::start_with_gpus(plan, disk, Gpus::default()).await
+    }
+
+    /// As [`Node::start_with`], with a shard for each of these GPUs.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub async fn start_with_gpus(
+        mut plan: NodePlan,
+        disk: Option<Disk>,
+        gpus: Gpus,
+    ) -> Result<Self, StartError> {
         if plan.devices.is_empty() {
             return Err(StartError::NoDevice);
         }
@@ -108,7 +121,7 @@ impl Node {
             plan.leave_room_for_demotion();
             disk.attach(boot_id, plan.devices.len(), plan.watcher.clone());
         }
-        let (cache, branch) = cache_branch(&plan, disk);
+        let (cache, branch) = cache_branch(&plan, disk, gpus);
 
         let upbringing = Upbringing {
             path: ROOT.to_owned(),
@@ -257,8 +270,9 @@ impl std::fmt::Debug for Node {
 }
 
 /// The cache's handle, and the branch that keeps it alive.
-fn cache_branch(plan: &NodePlan, disk: Option<Disk>) -> (CacheHandle, ChildSpec) {
+fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle, ChildSpec) {
     let arenas = Arc::new(Arenas::default());
+    let gpus = Arc::new(GpuTier::new(gpus, plan, &arenas));
     let guests = Arc::new(OnceLock::new());
     let eviction = Arc::new(EvictionPort::default());
     let prefetch = Arc::new(PrefetchPort::default());
@@ -279,6 +293,7 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>) -> (CacheHandle, ChildSpec)
                 prefetch: Arc::clone(&prefetch),
                 watcher: plan.watcher.clone(),
                 disk: disk.clone(),
+                gpus: Arc::clone(&gpus),
                 guests: Arc::clone(&guests),
             };
             let name = format!("shard-{}", port.index);
@@ -307,25 +322,38 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>) -> (CacheHandle, ChildSpec)
         (actor.clone(), ())
     }));
 
-    children.extend(disk.clone().map(|disk| {
-        ChildSpec::actor("persistence", "PersistenceActor", move |_| {
-            (PersistenceActor(disk.clone()), ())
-        })
-    }));
+    children.extend(tier_actors(disk.clone(), &gpus));
 
     let placement = Placement::new(&plan.weights());
     let limits = NodeLimits::new(plan.budget, plan.weights(), plan.page_bytes);
     let prefetch = PrefetchHandle::new(prefetch);
+    let disk = disk.map(|disk| DiskTier::new(disk, plan.prefetch.config.read_ahead_blocks_max));
     let handle = CacheHandle::new(
         ports,
         (placement, limits),
         coder,
         (arenas, guests),
         prefetch,
-        disk.map(|disk| DiskTier::new(disk, plan.prefetch.config.read_ahead_blocks_max)),
+        (disk, gpus),
     );
     let branch = ChildSpec::supervisor("cache", "CacheSupervisor", children);
     (handle, branch)
+}
+
+/// The actors of the tiers outside the host shards.
+fn tier_actors(disk: Option<Disk>, gpus: &GpuTier) -> Vec<ChildSpec> {
+    let persistence = disk.map(|disk| {
+        ChildSpec::actor("persistence", "PersistenceActor", move |_| {
+            (PersistenceActor(disk.clone()), ())
+        })
+    });
+    let gpus = gpus.shards.iter().cloned().map(|shard| {
+        let name = format!("gpu-{}", shard.gpu.info().ordinal);
+        ChildSpec::actor(name, "GpuActor", move |boot_id| {
+            (GpuActor(Arc::clone(&shard)), boot_id)
+        })
+    });
+    persistence.into_iter().chain(gpus).collect()
 }
 
 #[cfg(any(test, feature = "chaos"))]

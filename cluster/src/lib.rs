@@ -53,5 +53,5 @@ pub use handle::ClusterHandle;
 pub use metadata::{JobId, JobState, QuotaRecord, TokenDigest, TokenRecord};
 pub use rate::{Allowance, ClientKey, crowd};
 pub use start::plan::{ClusterPlan, MemberPlan};
-pub use start::{ClusterStartError, block_reports};
+pub use start::{ClusterStartError, block_reports, block_reports_with_gpus};
 pub use throttle::Throttle;

@@ -597,9 +597,14 @@ fn block_parts(
 /// What a node's shards tell of their blocks: the watcher that a member's node is started with.
 #[must_use]
 pub fn block_reports(shards: usize) -> Arc<BlockReports> {
+    block_reports_with_gpus(shards, 0)
+}
+
+/// As [`block_reports`], for a node that also has GPU shards.
+#[must_use]
+pub fn block_reports_with_gpus(shards: usize, gpus: usize) -> Arc<BlockReports> {
     let waiting_max = BlockOptions::default().report_waiting_max;
-    // The host's memory is what shards are made of today.
-    Arc::new(BlockReports::new(shards, Tier::Host, waiting_max))
+    Arc::new(BlockReports::new(shards, Tier::Host, waiting_max).with_gpus(gpus))
 }
 
 /// The node's tenure, as the entry host checks it.

@@ -25,7 +25,14 @@ pub const COMMAND_LINE_VARIABLES: [&str; 9] = [
 ];
 
 /// Variables of the tests and benchmarks, which stay exported in a developer's shell.
-const TOOL_VARIABLES: [&str; 2] = ["ULTRAKV_BIN", "ULTRAKV_PYTHON"];
+const TOOL_VARIABLES: [&str; 6] = [
+    "ULTRAKV_BIN",
+    "ULTRAKV_PYTHON",
+    "ULTRAKV_GPU_DRIVER",
+    "ULTRAKV_TEST_GPUS",
+    "ULTRAKV_TEST_GPU_BYTES",
+    "ULTRAKV_TEST_GPU_CONTROL",
+];
 
 /// Whether a variable is one of ours or a documented one by its first letters, so that it may not be passed over.
 #[must_use]

@@ -115,6 +115,14 @@ pub struct CacheSettings {
     pub block_tokens: u32,
     /// How many shards, and on which devices.
     pub devices: Devices,
+    /// Which GPUs to use: `auto`, `cpu`, `cuda`, `cuda:N` or a UUID.
+    pub device: String,
+    /// True asks for the GPUs, and false turns them off.
+    pub use_cuda: Option<bool>,
+    /// The budget of each GPU, beside `bytes_max`.
+    pub gpu_bytes_max: u64,
+    /// Whether copies to and from a GPU go through pinned host memory.
+    pub pin_memory: bool,
     /// The unit in which arenas give room; a power of two.
     pub page_bytes: u32,
     /// The share of the budget at which eviction starts, in `0.0..=1.0`.
@@ -215,7 +223,7 @@ impl CacheSettings {
 /// How many shards a node cuts its memory into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Devices {
-    /// One shard per device; without a GPU, one host shard per core.
+    /// One host shard per core, and one shard per GPU.
     Auto,
     /// Exactly this many host shards; at least one.
     Count(u32),
@@ -405,6 +413,10 @@ impl Default for CacheSettings {
             entry_bytes_max: 64 * MIB,
             block_tokens: 64,
             devices: Devices::Auto,
+            device: "auto".to_owned(),
+            use_cuda: None,
+            gpu_bytes_max: 256 * MIB,
+            pin_memory: true,
             page_bytes: 1 << 10,
             watermark_high: 0.99,
             watermark_low: 0.98,

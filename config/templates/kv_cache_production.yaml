@@ -40,7 +40,7 @@ kv_cache:
   adaptive_compression: true     # not yet
   adaptive_quantization: false   # not yet
 
-  # Not yet: accelerator memory.
+  # GPUs are used if there are any. The last two keys ask for them, with a warning if there are none.
   pin_memory: true
   non_blocking: true
   # device: cuda

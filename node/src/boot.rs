@@ -1,4 +1,4 @@
-//! Node startup, in dependency order: settings, log, addresses, disk, model, actors, cluster, listeners.
+//! Node startup, in dependency order: settings, log, addresses, disk, GPUs, model, actors, cluster, listeners.
 //!
 //! Addresses are bound first, and a member's certificates, ports and directories are checked, so that errors are reported
 //! before the model loads. No request is accepted until everything behind the listeners works.
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use metrics_exporter_prometheus::PrometheusHandle;
-use ultrakv_actors::{Clock, Disk, DiskError, Node, NodePlan};
+use ultrakv_actors::{Clock, Disk, DiskError, Gpus, Node, NodePlan};
 use ultrakv_cache::Dtype;
 use ultrakv_cluster::{ClusterHandle, ClusterPlan, ClusterStartError};
 use ultrakv_config::{
@@ -47,6 +47,7 @@ pub(crate) async fn boot(
         .check(&clock)
         .map_err(|error| unclustered(&error))?;
     let disk = disk(&mut loaded, &clock)?;
+    let gpus = gpus(&mut loaded).await;
     let engine = model(&loaded.settings).await?;
     let budgets = engine
         .as_ref()
@@ -70,12 +71,12 @@ pub(crate) async fn boot(
     let reports = settings
         .cluster
         .is_member()
-        .then(|| ultrakv_cluster::block_reports(plan.devices.len()));
+        .then(|| ultrakv_cluster::block_reports_with_gpus(plan.devices.len(), gpus.count()));
     if let Some(reports) = &reports {
         let watcher = Arc::clone(reports);
         plan.watcher = Some(watcher);
     }
-    let node = Node::start_with(plan, disk)
+    let node = Node::start_with_gpus(plan, disk, gpus)
         .await
         .map_err(|error| Failure::caused("starting the actors", &error))?;
     let plan = ClusterPlan {
@@ -147,6 +148,25 @@ fn disk(loaded: &mut Loaded, clock: &Clock) -> Result<Option<Disk>, Failure> {
             Ok(None)
         }
     }
+}
+
+/// Opens the GPUs. One that cannot be used costs only its shard.
+async fn gpus(loaded: &mut Loaded) -> Gpus {
+    const KEY: &str = "cache.device";
+    let gpus = Gpus::open(&loaded.settings.cache).await;
+    for problem in gpus.problems().iter().filter(|problem| problem.is_warning) {
+        loaded.warnings.push(Warning {
+            code: problem.code,
+            key: KEY.to_owned(),
+            origin: loaded.origins.get(KEY).cloned().unwrap_or(Origin::Default),
+            message: format!(
+                "a GPU cannot be used, so the node runs without it: {}",
+                problem.detail
+            ),
+            hint: Some(problem.hint.to_owned()),
+        });
+    }
+    gpus
 }
 
 /// Why the node has no part in a cluster.

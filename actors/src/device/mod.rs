@@ -1,4 +1,4 @@
-//! The interface to the memory that holds blocks. Host memory is the only real implementation; there is none for GPUs.
+//! The interface to the memory that holds blocks. Host memory is the only real implementation; GPUs are a separate tier.
 //!
 //! A [`Device`] opens one sparse [`Memory`] per arena, and only stores and returns bytes. The cache core decides what each page
 //! holds, and `Region`'s claims decide who may access it.

@@ -20,7 +20,7 @@ impl CacheHandle {
         chain: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
-        if self.disk().is_some() {
+        if self.has_other_tiers() {
             let is_here = self.contains(chain, deadline).await?;
             return Ok(is_here.into_iter().take_while(|is| *is).count());
         }
@@ -68,7 +68,7 @@ impl CacheHandle {
             .map(whole)
     }
 
-    /// As [`CacheHandle::get`], for copying blocks elsewhere: it counts as no use, and promotes nothing from disk.
+    /// As [`CacheHandle::get`], for copying blocks elsewhere: it counts as no use, and promotes nothing.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -78,15 +78,13 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        let mut leases = self
-            .lend_resident(domain, addresses, false, deadline)
-            .await?;
-        self.read_missing(domain, addresses, &mut leases, deadline)
+        let (leases, _) = self
+            .lend_anywhere(domain, addresses, false, deadline)
             .await?;
         Ok(whole(leases))
     }
 
-    /// Which of these blocks are here, in memory or on disk. It leases nothing and counts as no use.
+    /// Which of these blocks are here, in any tier. It leases nothing and counts as no use.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -95,12 +93,18 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
-        // Memory first: a block that is demoted in between is found on disk, and a promoted one stays there.
-        let mut is_here = self.are_resident(addresses, deadline).await?;
-        if let Some(disk) = self.disk() {
-            for (is_here, address) in is_here.iter_mut().zip(addresses) {
-                *is_here = *is_here || disk.find(&address.key).is_some();
-            }
+        if !self.has_other_tiers() {
+            return self.are_resident(addresses, deadline).await;
+        }
+        // From the top down: a block that is demoted in between is found below, and a promoted one stays there.
+        let mut is_here = Vec::with_capacity(addresses.len());
+        for address in addresses {
+            is_here.push(self.inner.gpus.find(&address.key).is_some());
+        }
+        let resident = self.are_resident(addresses, deadline).await?;
+        for ((is_here, is_resident), address) in is_here.iter_mut().zip(resident).zip(addresses) {
+            *is_here =
+                *is_here || is_resident || self.payload_bytes_outside(&address.key).is_some();
         }
         Ok(is_here)
     }
@@ -133,17 +137,19 @@ impl CacheHandle {
         is_use: bool,
         deadline: Deadline,
     ) -> Result<Vec<Option<BlockLease>>, RequestError> {
-        let mut leases = self
-            .lend_resident(domain, addresses, is_use, deadline)
-            .await?;
-        let from_disk = self
-            .read_missing(domain, addresses, &mut leases, deadline)
+        let (leases, from_disk) = self
+            .lend_anywhere(domain, addresses, is_use, deadline)
             .await?;
         self.promote_later(*domain, from_disk);
+        if is_use {
+            let found = addresses.iter().zip(&leases);
+            let found = found.filter_map(|(address, lease)| lease.as_ref().and(Some(address)));
+            self.promote_to_gpu(domain, found, None);
+        }
         Ok(leases)
     }
 
-    /// As [`CacheHandle::lend`], from memory only.
+    /// As [`CacheHandle::lend`], from host memory only.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -196,16 +202,16 @@ impl CacheHandle {
             Ok::<_, RequestError>(held)
         });
         let mut held = in_order(&parts, try_join_all(asks).await?, false);
-        if let Some(disk) = self.disk() {
+        if self.has_other_tiers() {
             for (is_held, address) in held.iter_mut().zip(addresses) {
-                *is_held = *is_held || disk.holds(domain, &address.key, true);
+                *is_held = *is_held || self.holds_outside(domain, &address.key, true);
             }
         }
         Ok(held)
     }
 
     /// Blocks that a shard holds, from a number on (0, then what the last page said), at most `blocks_max`. An order.
-    /// The number after the last shard's names the disk tier.
+    /// [`CacheHandle::next_part`] gives the numbers of the other tiers.
     ///
     /// Whoever goes from the first page to the last sees every block that was there all the while, once.
     ///
@@ -220,6 +226,9 @@ impl CacheHandle {
     ) -> Result<BlockPage, RequestError> {
         if let Some(disk) = self.disk_at(shard) {
             return disk.list(from, blocks_max, deadline).await;
+        }
+        if let Some(gpu) = self.inner.gpus.numbered(shard) {
+            return gpu.list(from, blocks_max, false);
         }
         let shard = self.shard(shard)?;
         let permit = shard.gate.order()?;
@@ -241,6 +250,9 @@ impl CacheHandle {
     ) -> Result<BlockPage, RequestError> {
         if let Some(disk) = self.disk_at(shard) {
             return disk.announce(from, blocks_max);
+        }
+        if let Some(gpu) = self.inner.gpus.numbered(shard) {
+            return gpu.list(from, blocks_max, true);
         }
         let shard = self.shard(shard)?;
         let permit = shard.gate.order()?;
@@ -264,7 +276,7 @@ impl CacheHandle {
             // One at a time, or a promotion could evict the block before it.
             if *outcome == PinOutcome::Absent
                 && pin != Pin::None
-                && self.promote_now(domain, *address, deadline).await?
+                && self.bring_to_host(domain, *address, deadline).await?
             {
                 let pinned = self.pin_resident(&[*address], pin, deadline).await?;
                 *outcome = pinned.first().copied().unwrap_or(PinOutcome::Absent);
@@ -317,7 +329,7 @@ impl CacheHandle {
         try_join_all(asks).await.map(drop)
     }
 
-    /// Drops blocks, whatever their pins, from disk too. Gives how many there were.
+    /// Drops blocks, whatever their pins, from every tier. Gives how many there were.
     ///
     /// # Errors
     /// When a shard is busy, did not answer in time, or stopped; some blocks may be gone.

@@ -170,7 +170,7 @@ impl CacheHandle {
         self.disk().filter(|_| shard == self.shards())
     }
 
-    /// Writes the blocks in memory to disk and syncs it, as far as the time allows. Does nothing without a disk tier.
+    /// Writes the blocks in host and GPU memory to disk and syncs it, as far as the time allows. Does nothing without a disk tier.
     ///
     /// # Errors
     /// If it did not finish. What it wrote is kept.
@@ -189,6 +189,7 @@ impl CacheHandle {
                 next = page.next;
             }
         }
+        self.persist_gpus(disk, deadline).await?;
         disk.flush(true, deadline).await
     }
 }

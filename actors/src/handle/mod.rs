@@ -7,11 +7,13 @@ mod blocks;
 mod budget;
 mod disk;
 mod gate;
+mod gpu;
 mod guests;
 mod oversize;
 mod policy;
 mod put;
 mod quotas;
+mod tiers;
 mod writer;
 
 use std::sync::{Arc, OnceLock};
@@ -33,6 +35,7 @@ pub use writer::BlockWriter;
 use crate::RequestError;
 use crate::clock::Deadline;
 use crate::coder::Coder;
+use crate::gpu::GpuTier;
 use crate::guest::GuestFactory;
 use crate::placement::Placement;
 use crate::prefetch::PrefetchHandle;
@@ -54,6 +57,7 @@ struct Inner {
     guests: Arc<OnceLock<Arc<dyn GuestFactory>>>,
     prefetch: PrefetchHandle,
     disk: Option<DiskTier>,
+    gpus: Arc<GpuTier>,
     seconds: Seconds,
     /// The chains that are being written, by shard.
     tips: Mutex<Tips<usize>>,
@@ -80,7 +84,7 @@ impl CacheHandle {
         coder: Coder,
         (arenas, guests): (Arc<Arenas>, Arc<OnceLock<Arc<dyn GuestFactory>>>),
         prefetch: PrefetchHandle,
-        disk: Option<DiskTier>,
+        (disk, gpus): (Option<DiskTier>, Arc<GpuTier>),
     ) -> Self {
         let seconds = |operation: &'static str| histogram!(telemetry::REQUEST_SECONDS, "operation" => operation);
         let seconds = Seconds {
@@ -98,6 +102,7 @@ impl CacheHandle {
                 guests,
                 prefetch,
                 disk,
+                gpus,
                 seconds,
                 tips: Mutex::default(),
             }),
@@ -157,6 +162,7 @@ impl CacheHandle {
     ) -> Result<ArenaPurge, RequestError> {
         self.inner.arenas.close(arena);
         self.inner.prefetch.purged(arena);
+        let on_gpus = self.inner.gpus.purge(arena);
         let purges = self.inner.shards.iter().map(|shard| async move {
             let permit = shard.gate.order()?;
             match shard.ask(&permit, arena, deadline, ShardMsg::Purge).await {
@@ -167,7 +173,7 @@ impl CacheHandle {
                 Err(cause) => Err(cause),
             }
         });
-        let mut sum = ArenaPurge::default();
+        let mut sum = ArenaPurge { blocks: on_gpus };
         for purged in join_all(purges).await {
             let purged = purged?;
             sum.blocks += purged.blocks;

@@ -125,7 +125,7 @@ impl CacheHandle {
     ) -> Result<Admission, PutError> {
         if put.pin != Pin::None {
             // If the block is known, the pin applies to the bytes that were stored first.
-            self.promote_now(domain, put.address, deadline).await?;
+            self.bring_to_host(domain, put.address, deadline).await?;
         }
         self.reserve_if(domain, put, Condition::None, deadline)
             .await
@@ -161,8 +161,10 @@ impl CacheHandle {
             // The guard ends it, whatever happens here.
             term: Term::Held,
         };
-        // With a disk tier, an evicted ancestor leaves no gap.
-        let ancestor = ancestor.filter(|_| put.pin == Pin::None && self.disk().is_none());
+        // With a disk tier, an evicted ancestor leaves no gap. A block from another tier keeps its own condition.
+        let ancestor = ancestor.filter(|_| {
+            put.pin == Pin::None && self.disk().is_none() && condition == Condition::None
+        });
         let condition = ancestor.map_or(condition, Condition::After);
         let reserved = shard.reserve(&permit, (block, condition), deadline).await?;
         let link = Link {

@@ -63,6 +63,7 @@ impl Actor for ShardActor {
                 let contains = |key| state.shard.contains(key, now);
                 keys.iter().map(contains).collect()
             }),
+            ShardMsg::Describe(ask) => answer(state, ask, |state, key| state.shard.describe(&key)),
             ShardMsg::Get(ask) => answer(state, ask, get),
             ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Tell(_) | ShardMsg::Persist(_) => {
                 handle_list(state, message);
@@ -231,17 +232,20 @@ fn get(state: &mut ShardState, wanted: Wanted) -> Vec<Option<LentBlock>> {
 }
 
 fn remove(state: &mut ShardState, keys: Vec<BlockKey>) -> u32 {
-    let mut only_on_disk = 0;
-    // In the same turn, so that no demotion or promotion comes between the two tiers.
-    if let Some(disk) = &state.link.disk {
-        let now = state.link.port.clock.now();
-        for key in &keys {
-            only_on_disk += u32::from(!state.shard.contains(key, now) && disk.find(key).is_some());
+    let (disk, gpus) = (state.link.disk.as_ref(), &state.link.gpus);
+    let (now, mut only_outside) = (state.link.port.clock.now(), 0);
+    // In the same turn, so that no demotion or promotion comes between the tiers.
+    for key in &keys {
+        let is_outside =
+            disk.is_some_and(|disk| disk.find(key).is_some()) || gpus.find(key).is_some();
+        only_outside += u32::from(is_outside && !state.shard.contains(key, now));
+        gpus.forget(key);
+        if let Some(disk) = disk {
             disk.forget(key);
         }
     }
     match state.ask(|ticket| Event::Remove { ticket, keys }) {
-        Effect::Removed { blocks, .. } => blocks + only_on_disk,
+        Effect::Removed { blocks, .. } => blocks + only_outside,
         other => not_an_answer(&other),
     }
 }
@@ -252,6 +256,11 @@ fn holds(state: &ShardState, condition: Condition) -> bool {
         Condition::After(ancestor) => {
             state.shard.contains(&ancestor, state.link.port.clock.now())
                 || Excess::above(&state.shard.stats().usage, &state.budget, 500).is_none()
+                || state.link.gpus.find(&ancestor).is_some()
+        }
+        Condition::OnGpu(key, checksum) => {
+            let found = state.link.gpus.find(&key);
+            found.is_some_and(|found| found.header.checksum == checksum)
         }
         Condition::OnDisk(key, checksum) => {
             let found = state.link.disk.as_ref().and_then(|disk| disk.find(&key));
@@ -280,6 +289,15 @@ fn admit(state: &mut ShardState, wish: &Reserve) -> Option<Reserved> {
         }
         // The time that a promotion waited must not prolong the block's life.
         block.retain.ttl_ms = disk.ttl_ms(found.expires_unix_ms);
+    }
+    if let Some(found) = state.link.gpus.find(&key)
+        && !is_resident()
+    {
+        match wish.condition {
+            Condition::None | Condition::After(_) => return Some(Reserved::Known),
+            Condition::OnGpu(..) => block.retain.ttl_ms = found.ttl_ms(state.link.port.clock.now()),
+            Condition::OnDisk(..) => {}
+        }
     }
     let mode = state.set_demotion(match wish.may_wait {
         true => Demotion::Always,

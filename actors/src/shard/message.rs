@@ -31,6 +31,8 @@ pub(crate) enum ShardMsg {
     Match(Ask<Vec<BlockKey>, usize>),
     /// Which of these blocks are here?
     Contains(Ask<Vec<BlockKey>, Vec<bool>>),
+    /// Where is this block in its chain, if it is here?
+    Describe(Ask<BlockKey, Option<Listed>>),
     /// Lend blocks.
     Get(Ask<Wanted, Vec<Option<LentBlock>>>),
     /// Keep blocks until a time is over; which are there?
@@ -136,6 +138,8 @@ pub(crate) enum Condition {
     After(BlockKey),
     /// The block is being promoted, and is still on disk with this checksum. Otherwise it was deleted meanwhile.
     OnDisk(BlockKey, u64),
+    /// As `OnDisk`, for a block that is being demoted from a GPU.
+    OnGpu(BlockKey, u64),
 }
 
 /// The answer to a reservation.

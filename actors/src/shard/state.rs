@@ -22,6 +22,7 @@ use super::port::{Life, ShardPort};
 use super::report::{PolicyReport, ShardReport};
 use crate::device::{Claim, Pages, Region, TierError};
 use crate::eviction::EvictionPort;
+use crate::gpu::GpuTier;
 use crate::guest::{GuestFactory, GuestWorld, ShardGuest};
 use crate::prefetch::PrefetchPort;
 use crate::{BlockWatcher, Disk};
@@ -39,6 +40,7 @@ pub(crate) struct ShardLink {
     pub(crate) prefetch: Arc<PrefetchPort>,
     pub(crate) watcher: Option<Arc<dyn BlockWatcher>>,
     pub(crate) disk: Option<Disk>,
+    pub(crate) gpus: Arc<GpuTier>,
     /// Who makes guests, once they are admitted.
     pub(crate) guests: Arc<OnceLock<Arc<dyn GuestFactory>>>,
 }

@@ -37,6 +37,11 @@ impl Shard {
         }
     }
 
+    /// One block as it is listed, if it is here.
+    pub fn describe(&self, key: &BlockKey) -> Option<Listed> {
+        self.find_live(key).map(|id| self.listed(id))
+    }
+
     pub(super) fn listed(&self, id: BlockId) -> Listed {
         let record = &self.table.records[id.0];
         let parent = self.forest.parent(id);

@@ -44,8 +44,10 @@ pub(super) trait Wake: Send + Sync {
 
 /// What this node's shards have to tell the directory. Give it to [`ultrakv_actors::NodePlan::watcher`].
 pub struct BlockReports {
-    /// One for each shard, and a last one for the disk tier, which stays empty on a node without one.
+    /// One for each host shard, one for the disk tier, which stays empty on a node without one, and one for each GPU.
     shards: Box<[Mutex<Option<Feed>>]>,
+    /// The number of the disk tier.
+    disk: usize,
     tier: Tier,
     waiting_max: usize,
     corrections: Mutex<BTreeMap<(BootId, Place), u64>>,
@@ -109,6 +111,7 @@ impl BlockReports {
     pub fn new(shards: usize, tier: Tier, waiting_max: usize) -> Self {
         Self {
             shards: (0..=shards).map(|_| Mutex::new(None)).collect(),
+            disk: shards,
             tier,
             waiting_max,
             corrections: Mutex::default(),
@@ -117,6 +120,12 @@ impl BlockReports {
             full: AtomicBool::new(false),
             waiters: Arc::default(),
         }
+    }
+
+    /// With room for so many GPU shards.
+    pub(crate) fn with_gpus(mut self, gpus: usize) -> Self {
+        self.shards = (0..=self.disk + gpus).map(|_| Mutex::new(None)).collect();
+        self
     }
 
     /// Whether a life is the present one of a shard here.
@@ -180,13 +189,13 @@ impl BlockReports {
         self.wake(false);
     }
 
-    fn is_disk(&self, shard: usize) -> bool {
-        shard + 1 == self.shards.len()
+    const fn is_disk(&self, shard: usize) -> bool {
+        shard == self.disk
     }
 
     /// Whether the directory lists what the disk tier held when it was loaded.
     pub(crate) fn is_disk_listed(&self) -> bool {
-        let feed = self.shards.last().map(Mutex::lock);
+        let feed = self.shards.get(self.disk).map(Mutex::lock);
         feed.as_deref()
             .and_then(Option::as_ref)
             .is_some_and(|feed| {
@@ -201,6 +210,8 @@ impl BlockReports {
     fn form(&self, shard: usize, codec: Codec) -> Form {
         let tier = if self.is_disk(shard) {
             Tier::Disk
+        } else if shard > self.disk {
+            Tier::Device
         } else {
             self.tier
         };
@@ -265,7 +276,7 @@ impl BlockReports {
         let mut batch = BatchBuilder::new();
         let mut lives = Vec::new();
         // The disk goes first, and the shards wait for it: a demoted block must be listed there before it is removed here.
-        let disk = self.shards.len() - 1;
+        let (disk, others) = (self.disk, self.shards.len() - 1);
         let is_held_up = |feed: &Feed| {
             feed.outstanding
                 .as_ref()
@@ -275,11 +286,12 @@ impl BlockReports {
         };
         let waits = self
             .shards
-            .last()
+            .get(disk)
             .is_some_and(|feed| feed.lock().as_ref().is_some_and(is_held_up));
-        let shards = (0..disk)
+        let shards = (0..others)
             .filter(|_| !waits)
-            .map(|offset| (turn + offset) % disk);
+            .map(|offset| (turn + offset) % others)
+            .map(|shard| shard + usize::from(shard >= disk));
         for shard in [disk].into_iter().chain(shards) {
             let Some(slot) = self.shards.get(shard) else {
                 continue;

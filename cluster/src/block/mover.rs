@@ -124,7 +124,7 @@ struct Round {
     unwanted: u64,
     /// So there were in the round before this one, for the same drain.
     had_unwanted: bool,
-    /// Whether a round of this drain has copied all blocks on disk.
+    /// Whether a round of this drain has copied all blocks on disk and on GPUs.
     is_disk_copied: bool,
     /// What others lacked in this round.
     lacks: Lacks,
@@ -271,12 +271,12 @@ impl Inner {
         };
         let mut round = self.round.lock();
         let is_draining = self.progress.borrow().is_draining;
-        let disk = parts
-            .cache
-            .disk()
-            .filter(|_| is_draining && !round.is_disk_copied);
+        let with_other_tiers = is_draining && !round.is_disk_copied;
+        let disk = parts.cache.disk().map(|disk| disk.report().blocks);
         let blocks = stats.iter().map(|shard| shard.blocks_visible);
-        let total_blocks = blocks.chain(disk.map(|disk| disk.report().blocks)).sum();
+        let gpus = parts.cache.gpu_report().devices;
+        let others = gpus.iter().map(|gpu| gpu.blocks).chain(disk);
+        let total_blocks = blocks.chain(others.filter(|_| with_other_tiers)).sum();
         round.seen = Some(revision);
         round.again_at = None;
         round.at = Some((0, Some(0)));
@@ -352,9 +352,9 @@ impl Inner {
         round.at = if next.is_some() || !round.waiting.is_empty() {
             Some((shard, next))
         } else {
-            let cache = &self.parts.cache;
-            let has_disk = round.is_for_drain && !round.is_disk_copied && cache.disk().is_some();
-            (shard + 1 < cache.shards() + usize::from(has_disk)).then_some((shard + 1, Some(0)))
+            let with_other_tiers = round.is_for_drain && !round.is_disk_copied;
+            let part = self.parts.cache.next_part(shard, with_other_tiers);
+            part.map(|part| (part, Some(0)))
         };
         if round.at.is_none() {
             self.end(&mut round, now);
@@ -492,7 +492,7 @@ impl Inner {
         let holders = (parts.directory)().holders(place);
         let in_memory = holders
             .iter()
-            .filter(|holder| holder.form.tier() != Tier::Disk);
+            .filter(|holder| !matches!(holder.form.tier(), Tier::Disk | Tier::Device));
         let copiers: BTreeSet<NodeId> = in_memory
             .map(|holder| holder.life.node)
             .chain([me])

@@ -185,15 +185,15 @@ impl Inner {
         self.answer_read(&found, lives, payload)
     }
 
-    /// How many of these blocks to look up for one frame, so that none is read from disk only to be asked for again.
+    /// How many of these blocks to look up for one frame, so that none is read from another tier only to be asked for again.
     fn frame_length(&self, addresses: &[ultrakv_cache::BlockAddress]) -> usize {
-        let Some(disk) = self.cache.disk() else {
+        if !self.cache.has_other_tiers() {
             return addresses.len();
-        };
+        }
         let mut bytes = 0;
         let fitting = addresses.iter().take_while(|address| {
             let is_first = bytes == 0;
-            bytes += disk.payload_bytes(&address.key).unwrap_or(0);
+            bytes += self.cache.payload_bytes_outside(&address.key).unwrap_or(0);
             is_first || bytes <= self.options.frame_bytes_max
         });
         fitting.count()
@@ -306,8 +306,16 @@ pub(super) async fn act_here(
     if let Some(disk) = disk {
         disk.loaded(deadline).await?;
     }
-    let found = cache.hold(domain, addresses, deadline).await?;
-    let found = held_here(cache, domain, addresses, &found, false);
+    // Before the host is asked too, or a block that is demoted from a GPU meanwhile would be found in neither place.
+    let mut found = Vec::with_capacity(addresses.len());
+    for address in addresses {
+        found.push(cache.holds_outside(domain, &address.key, false));
+    }
+    let resident = cache.hold(domain, addresses, deadline).await?;
+    let later = held_here(cache, domain, addresses, &resident, false);
+    for (is_found, is_found_later) in found.iter_mut().zip(later) {
+        *is_found |= is_found_later;
+    }
     let theirs: Vec<_> = addresses
         .iter()
         .zip(&found)
@@ -339,7 +347,7 @@ pub(super) async fn act_here(
     Ok(found.into_iter().map(code).collect())
 }
 
-/// For each block, whether it is `resident` or on disk. With `is_use`, one on disk is kept longer.
+/// For each block, whether it is `resident` or in another tier. With `is_use`, that tier keeps it longer.
 pub(super) fn held_here(
     cache: &CacheHandle,
     domain: &Domain,
@@ -347,14 +355,11 @@ pub(super) fn held_here(
     resident: &[Option<LeasedBlock>],
     is_use: bool,
 ) -> Vec<bool> {
-    let is_on_disk = |key| {
-        cache
-            .disk()
-            .is_some_and(|disk| disk.holds(domain, key, is_use))
-    };
     let blocks = addresses.iter().zip(resident);
     blocks
-        .map(|(address, block)| block.is_some() || is_on_disk(&address.key))
+        .map(|(address, block)| {
+            block.is_some() || cache.holds_outside(domain, &address.key, is_use)
+        })
         .collect()
 }
 

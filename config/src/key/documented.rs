@@ -7,7 +7,6 @@ use crate::value::{Kind, Value};
 
 const NO_ADAPTING: &str =
     "every block uses the most compact codec that its service accepts, regardless of load";
-const NO_DEVICES: &str = "blocks are stored in host memory; no accelerator memory is used";
 const NO_CLUSTER: &str = "clustering is enabled by cluster.certs, not by this setting";
 const NO_BACKEND: &str = "nodes communicate over QUIC and TCP";
 const NO_PROFILING: &str = "metrics are always collected and served on /metrics";
@@ -152,8 +151,17 @@ pub(super) const KEYS: &[Key] = &[
         "cache.watermark_high",
         "Fraction of the budget at which eviction starts; sets cache.watermark_high.",
     ),
-    not_yet("kv_cache.pin_memory", Kind::Flag, NO_DEVICES),
-    not_yet("kv_cache.non_blocking", Kind::Flag, NO_DEVICES),
+    alias(
+        "kv_cache.pin_memory",
+        Kind::Flag,
+        "cache.pin_memory",
+        "Alias of cache.pin_memory.",
+    ),
+    always(
+        "kv_cache.non_blocking",
+        "true",
+        "copies to and from a GPU are always asynchronous",
+    ),
     alias(
         "kv_cache.dtype",
         Kind::Choice(ours::DTYPES),
@@ -232,8 +240,18 @@ pub(super) const KEYS: &[Key] = &[
         "cache.tokens_max",
         "Old name of max_tokens.",
     ),
-    not_yet("kv_cache.device", Kind::Text, NO_DEVICES),
-    not_yet("kv_cache.use_cuda", Kind::Flag, NO_DEVICES),
+    alias(
+        "kv_cache.device",
+        Kind::Text,
+        "cache.device",
+        "Alias of cache.device.",
+    ),
+    alias(
+        "kv_cache.use_cuda",
+        Kind::Flag,
+        "cache.use_cuda",
+        "Alias of cache.use_cuda.",
+    ),
     not_yet("kv_cache.num_workers", SMALL, NO_BATCHES),
     not_yet("kv_cache.batch_size", SMALL, NO_BATCHES),
     not_yet(

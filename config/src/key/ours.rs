@@ -188,7 +188,32 @@ pub(super) const KEYS: &[Key] = &[
         "cache.devices",
         Kind::Devices,
         cache.devices,
-        "Number of shards; `auto` is one per core, or fewer for a small budget."
+        "Number of host shards; `auto` is one per core, or fewer for a small budget, and adds a shard for each GPU."
+    ),
+    setting!(
+        "cache.device",
+        Kind::Text,
+        cache.device,
+        "GPUs to use: `auto`, `cpu` for none, `cuda` for all, `cuda:N`, or a UUID."
+    ),
+    setting!(
+        "cache.use_cuda",
+        Kind::Flag,
+        cache.use_cuda,
+        "True asks for the GPUs, with a warning if there are none; false turns them off."
+    ),
+    bytes!(
+        "cache.gpu_bytes_max",
+        0,
+        BYTES_MAX,
+        cache.gpu_bytes_max,
+        "Budget of each GPU, in addition to bytes_max; with 0 it stores nothing but still serves engines."
+    ),
+    setting!(
+        "cache.pin_memory",
+        Kind::Flag,
+        cache.pin_memory,
+        "Copy to and from GPUs through pinned host memory."
     ),
     bytes!(
         "cache.page_bytes",

@@ -1,0 +1,112 @@
+//! The GPU tier: one shard for each GPU, beside the host shards.
+//!
+//! ```text
+//!   host shard ── promotion on use ──► GPU shard ── device copy ──► an engine's pages
+//!        ▲                                 │
+//!        └── demotion, unless the host ◄───┘
+//!            or the disk has the block
+//! ```
+//!
+//! A shard's index is behind a lock, so that a host shard can remove a block from every tier in one turn. Its actor runs the
+//! promotions and demotions; reads do not pass through it.
+
+mod actor;
+mod index;
+mod open;
+mod report;
+mod shard;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use ultrakv_cache::{ArenaId, BlockKey};
+use ultrakv_gpu::Uuid;
+
+pub(crate) use actor::{GpuActor, Promotion};
+pub(crate) use index::GpuBlock;
+pub use open::{GpuProblem, Gpus};
+pub use report::{GpuReport, GpuShardReport};
+pub(crate) use shard::GpuShard;
+
+use crate::shard::Arenas;
+use crate::{BlockLease, NodePlan};
+
+/// The bytes of all downloaded blocks that readers hold. Further reads are misses.
+const READ_BYTES_MAX: usize = 1 << 30;
+
+/// The GPU shards of a node; there may be none.
+#[derive(Debug)]
+pub(crate) struct GpuTier {
+    pub(crate) shards: Vec<Arc<GpuShard>>,
+    problems: Vec<GpuProblem>,
+    read_bytes: Arc<Semaphore>,
+}
+
+/// A payload that counts against [`READ_BYTES_MAX`] until its last reader is done.
+struct Downloaded {
+    bytes: Bytes,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Downloaded {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl GpuTier {
+    /// The directory numbers the host shards first, then the disk, then the GPUs.
+    pub(crate) fn new(gpus: Gpus, plan: &NodePlan, arenas: &Arc<Arenas>) -> Self {
+        let shards = (plan.devices.len() + 1..)
+            .zip(gpus.opened)
+            .map(|(part, gpu)| Arc::new(GpuShard::new(gpu, part, plan, Arc::clone(arenas))));
+        Self {
+            shards: shards.collect(),
+            problems: gpus.problems,
+            read_bytes: Arc::new(Semaphore::new(READ_BYTES_MAX)),
+        }
+    }
+
+    pub(crate) fn named(&self, uuid: Uuid) -> Option<&Arc<GpuShard>> {
+        let mut shards = self.shards.iter();
+        shards.find(|shard| shard.gpu.info().uuid == uuid)
+    }
+
+    pub(crate) fn numbered(&self, part: usize) -> Option<&Arc<GpuShard>> {
+        self.shards.iter().find(|shard| shard.part == part)
+    }
+
+    /// A copy of the block, on any GPU.
+    pub(crate) fn find(&self, key: &BlockKey) -> Option<GpuBlock> {
+        self.shards.iter().find_map(|shard| shard.find(key))
+    }
+
+    /// Removes the block from every GPU, and cancels the promotions in progress.
+    pub(crate) fn forget(&self, key: &BlockKey) {
+        self.shards.iter().for_each(|shard| shard.forget(key));
+    }
+
+    /// Removes the blocks of a closed arena, and returns how many there were.
+    pub(crate) fn purge(&self, arena: ArenaId) -> u64 {
+        let purge = |shard: &Arc<GpuShard>| shard.remove_where(|block| block.domain.arena == arena);
+        self.shards.iter().map(purge).sum()
+    }
+
+    /// A verified copy of the block in host memory.
+    pub(crate) async fn read(&self, block: &GpuBlock) -> Option<BlockLease> {
+        let shard = self.numbered(block.part)?;
+        let length = u32::try_from(block.header.payload_bytes).ok()?;
+        let permit = Arc::clone(&self.read_bytes).try_acquire_many_owned(length);
+        let downloaded = Downloaded {
+            _permit: permit.ok()?,
+            bytes: shard.download(block).await?,
+        };
+        shard.count(|counts| counts.hits += 1);
+        Some(BlockLease {
+            header: block.header,
+            extents: vec![Bytes::from_owner(downloaded)],
+            ttl_ms: block.ttl_ms(shard.clock.now()),
+        })
+    }
+}

@@ -1,0 +1,76 @@
+//! What operators see of the GPU tier.
+
+use serde::Serialize;
+
+use super::{GpuProblem, GpuTier};
+
+/// The GPUs of a node.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct GpuReport {
+    /// `absent` without a GPU shard; `unhealthy` if a GPU is lost or failed to start; else `healthy`.
+    pub status: &'static str,
+    /// Why GPUs are not used.
+    pub problems: Vec<GpuProblem>,
+    /// Each GPU shard.
+    pub devices: Vec<GpuShardReport>,
+}
+
+/// One GPU shard. Its counters run from the node's start.
+#[derive(Clone, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct GpuShardReport {
+    /// The GPU's number in this process.
+    pub ordinal: u32,
+    /// Its UUID, as `nvidia-smi -L` prints it.
+    pub uuid: String,
+    /// Its product name.
+    pub name: String,
+    /// `ready` or `lost`.
+    pub status: &'static str,
+    /// Why it is lost.
+    pub error: Option<String>,
+    /// Whether copies go through pinned host memory.
+    pub pinned: bool,
+    /// The memory of the device.
+    pub total_bytes: u64,
+    /// The part of it that no process has allocated.
+    pub free_bytes: u64,
+    /// The shard's budget.
+    pub limit_bytes: u64,
+    /// The bytes of its blocks, in whole pages.
+    pub used_bytes: u64,
+    /// Its blocks.
+    pub blocks: u64,
+    /// Blocks that were read from it.
+    pub hits: u64,
+    /// Blocks that were copied to it.
+    pub promoted: u64,
+    /// Blocks that were evicted from it.
+    pub evicted: u64,
+    /// Evicted blocks that were copied to the host.
+    pub demoted: u64,
+    /// Blocks that failed their checksum.
+    pub damaged: u64,
+    /// Allocations that the driver refused.
+    pub out_of_memory: u64,
+}
+
+impl GpuTier {
+    pub(crate) fn report(&self) -> GpuReport {
+        let devices: Vec<_> = self.shards.iter().map(|shard| shard.report()).collect();
+        let is_lost = devices.iter().any(|device| device.error.is_some());
+        let status = if devices.is_empty() {
+            "absent"
+        } else if is_lost || !self.problems.is_empty() {
+            "unhealthy"
+        } else {
+            "healthy"
+        };
+        GpuReport {
+            status,
+            problems: self.problems.clone(),
+            devices,
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! One GPU as a shard: its index, its counters and the way to its actor.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use ractor::ActorRef;
+use tokio::sync::Semaphore;
+use ultrakv_cache::{BlockHeader, BlockKey, Checksum};
+use ultrakv_gpu::Gpu;
+
+use super::actor::{GpuMsg, Promotion};
+use super::index::{GpuBlock, Index};
+use super::report::GpuShardReport;
+use crate::clock::Clock;
+use crate::shard::Arenas;
+use crate::{BlockPage, BootId, NodePlan, RequestError};
+
+/// Uses whose blocks wait to be promoted. The blocks of further uses stay on the host.
+const PROMOTIONS_MAX: usize = 64;
+
+#[derive(Debug)]
+pub(crate) struct GpuShard {
+    pub(crate) gpu: Gpu,
+    /// Its number in the directory.
+    pub(crate) part: usize,
+    pub(crate) clock: Clock,
+    arenas: Arc<Arenas>,
+    index: Mutex<Index>,
+    /// Only the counters are kept up to date.
+    counts: Mutex<GpuShardReport>,
+    actor: ArcSwapOption<ActorRef<GpuMsg>>,
+    promotions: Arc<Semaphore>,
+    is_withdrawn: AtomicBool,
+}
+
+impl GpuShard {
+    pub(super) fn new(gpu: Gpu, part: usize, plan: &NodePlan, arenas: Arc<Arenas>) -> Self {
+        Self {
+            gpu,
+            part,
+            clock: plan.clock.clone(),
+            arenas,
+            index: Mutex::new(Index::new(plan.watcher.clone())),
+            counts: Mutex::default(),
+            actor: ArcSwapOption::empty(),
+            promotions: Arc::new(Semaphore::new(PROMOTIONS_MAX)),
+            is_withdrawn: AtomicBool::new(false),
+        }
+    }
+
+    /// Starts an incarnation, which is empty as that of a host shard is.
+    pub(super) fn begin(&self, life: BootId, actor: ActorRef<GpuMsg>) {
+        let mut index = self.index.lock();
+        index.remove_where(|_| true);
+        index.epoch += 1;
+        index.life = Some(life);
+        if let Some(watcher) = &index.watcher {
+            watcher.began(self.part, life);
+        }
+        self.actor.store(Some(Arc::new(actor)));
+    }
+
+    /// The bytes that it may hold; 0 once the GPU is lost.
+    pub(crate) fn budget(&self) -> u64 {
+        self.gpu.loss().map_or_else(|| self.gpu.budget(), |_| 0)
+    }
+
+    pub(crate) fn find(&self, key: &BlockKey) -> Option<GpuBlock> {
+        let block = self.index.lock().get(key).cloned();
+        block.filter(|block| !block.is_expired(self.clock.now()))
+    }
+
+    /// Counts a use of the block, and returns whether it is here.
+    pub(crate) fn touch(&self, key: &BlockKey) -> bool {
+        let (now, mut index) = (self.clock.now(), self.index.lock());
+        index.touch(key);
+        index.get(key).is_some_and(|block| !block.is_expired(now))
+    }
+
+    /// To be read before a promotion takes its block from the host, and passed to [`Self::commit`].
+    pub(crate) fn epoch(&self) -> u64 {
+        self.index.lock().epoch
+    }
+
+    /// Makes an uploaded block visible, unless it may have been deleted or purged meanwhile.
+    pub(crate) fn commit(&self, block: GpuBlock, epoch: u64) {
+        let mut index = self.index.lock();
+        if index.epoch == epoch && self.arenas.is_open(block.domain.arena) {
+            index.insert(block);
+            drop(index);
+            self.count(|counts| counts.promoted += 1);
+        }
+    }
+
+    /// The next block to evict, unless one of `bytes` fits.
+    pub(crate) fn victim(&self, bytes: u64) -> Option<GpuBlock> {
+        let budget = self.budget();
+        self.index.lock().victim(bytes, budget).cloned()
+    }
+
+    pub(crate) fn evict(&self, key: &BlockKey) {
+        self.index.lock().remove(key);
+    }
+
+    pub(super) fn forget(&self, key: &BlockKey) {
+        let mut index = self.index.lock();
+        index.epoch += 1;
+        index.remove(key);
+    }
+
+    pub(super) fn remove_where(&self, is_gone: impl Fn(&GpuBlock) -> bool) -> u64 {
+        self.index.lock().remove_where(is_gone)
+    }
+
+    pub(crate) fn count(&self, change: impl FnOnce(&mut GpuShardReport)) {
+        change(&mut self.counts.lock());
+    }
+
+    /// Has the actor promote blocks, unless too many wait already.
+    pub(crate) fn promote_later(&self, promotion: Promotion) {
+        if let Ok(permit) = Arc::clone(&self.promotions).try_acquire_owned()
+            && let Some(actor) = self.actor.load_full()
+        {
+            // Blocks that are not promoted stay on the host.
+            let _ = actor.send_message(GpuMsg::Promote(Box::new(promotion), permit));
+        }
+    }
+
+    /// Whether `extents` are the payload of `header`. A mismatch is counted.
+    pub(crate) async fn verify(
+        &self,
+        key: &BlockKey,
+        header: &BlockHeader,
+        extents: &[Bytes],
+    ) -> bool {
+        let mut checksum = header.begin_checksum(key);
+        for extent in extents {
+            for chunk in extent.chunks(Checksum::CHUNK_BYTES) {
+                checksum.update(chunk);
+                tokio::task::consume_budget().await;
+            }
+        }
+        let is_intact = checksum.finish() == header.checksum;
+        if !is_intact {
+            self.count(|counts| counts.damaged += 1);
+            tracing::error!(?key, "block checksum mismatch in a copy to or from a GPU");
+        }
+        is_intact
+    }
+
+    /// The block's verified payload. A damaged block is removed.
+    pub(crate) async fn download(&self, block: &GpuBlock) -> Option<Bytes> {
+        let Ok(payload) = self.gpu.download(block.buffer.place()).await else {
+            self.withdraw_if_lost();
+            return None;
+        };
+        let (key, extents) = (&block.address.key, std::slice::from_ref(&payload));
+        if self.verify(key, &block.header, extents).await {
+            return Some(payload);
+        }
+        self.evict(key);
+        None
+    }
+
+    /// Turns the blocks of a lost GPU into misses.
+    pub(super) fn withdraw_if_lost(&self) {
+        let Some(error) = self.gpu.loss() else {
+            return;
+        };
+        let blocks = self.remove_where(|_| true);
+        if !self.is_withdrawn.swap(true, Ordering::SeqCst) {
+            let gpu = self.gpu.info().uuid;
+            tracing::error!(%gpu, %error, blocks, "a GPU is lost; the node does not use it until it restarts");
+        }
+    }
+
+    /// One page of blocks, and the next cursor.
+    pub(crate) fn page(&self, from: u32, blocks_max: u32) -> (Vec<GpuBlock>, Option<u32>) {
+        self.index.lock().page(from, blocks_max)
+    }
+
+    /// One page of blocks as a host shard lists it. With `is_announced` the watcher is told of them, in order with their changes.
+    pub(crate) fn list(
+        &self,
+        from: u32,
+        blocks_max: u32,
+        is_announced: bool,
+    ) -> Result<BlockPage, RequestError> {
+        let (now, index) = (self.clock.now(), self.index.lock());
+        let (blocks, next) = index.page(from, blocks_max);
+        let live = blocks.iter().filter(|block| !block.is_expired(now));
+        let blocks: Vec<_> = live.map(|block| block.listed(now)).collect();
+        if let Some(watcher) = index.watcher.as_ref().filter(|_| is_announced) {
+            for block in &blocks {
+                watcher.listed(self.part, &block.key, block.slot, block.codec);
+            }
+        }
+        let life = index.life.ok_or(RequestError::Stopped)?;
+        Ok(BlockPage { life, blocks, next })
+    }
+
+    pub(super) fn report(&self) -> GpuShardReport {
+        let (info, counts) = (self.gpu.info(), self.counts.lock().clone());
+        let (error, limit_bytes) = (self.gpu.loss(), self.budget());
+        let index = self.index.lock();
+        GpuShardReport {
+            ordinal: info.ordinal,
+            uuid: info.uuid.to_string(),
+            name: info.name.clone(),
+            status: if error.is_some() { "lost" } else { "ready" },
+            error: error.map(|error| error.to_string()),
+            pinned: self.gpu.is_pinned(),
+            total_bytes: info.total_bytes,
+            free_bytes: self.gpu.free_bytes(),
+            limit_bytes,
+            used_bytes: index.bytes,
+            blocks: u64::try_from(index.len()).unwrap_or(u64::MAX),
+            ..counts
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! The handle's use of the GPU tier: promotion, demotion, and copies to an engine's pages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ultrakv_cache::{BlockAddress, BlockKey, Codec, Pin};
+use ultrakv_gpu::{Buffer, Gpu, GpuError, PAGE_BYTES, Place, Uuid};
+
+use super::{Admission, BlockPut, CacheHandle, Stored};
+use crate::clock::Deadline;
+use crate::gpu::{GpuBlock, GpuReport, GpuShard, Promotion};
+use crate::placement::Placement;
+use crate::shard::{Condition, ShardMsg};
+use crate::{Disk, Domain, RequestError};
+
+/// The most blocks that one use promotes to one GPU.
+const PROMOTION_BLOCKS_MAX: usize = 4_096;
+/// How long a host shard may take to lend or accept one block.
+const HOST_WITHIN: Duration = Duration::from_secs(10);
+/// Blocks that are written to disk at a time before a stop.
+const PERSIST_BLOCKS: u32 = 16;
+
+impl CacheHandle {
+    /// The state of the GPU shards, or why there are none.
+    #[must_use]
+    pub fn gpu_report(&self) -> GpuReport {
+        self.inner.gpus.report()
+    }
+
+    /// The GPUs that this node has opened, including lost ones.
+    #[must_use]
+    pub fn gpus(&self) -> Vec<Gpu> {
+        let shards = self.inner.gpus.shards.iter();
+        shards.map(|shard| shard.gpu.clone()).collect()
+    }
+
+    /// Counts a use of these blocks on the GPUs, and copies those that they lack from host memory in the background. The target is
+    /// `gpu`; without one, runs are spread over the GPUs by their budgets.
+    pub fn promote_to_gpu<'a>(
+        &self,
+        domain: &Domain,
+        addresses: impl Iterator<Item = &'a BlockAddress>,
+        gpu: Option<Uuid>,
+    ) {
+        if self.inner.gpus.shards.is_empty() {
+            return;
+        }
+        let mut shards: Vec<&Arc<GpuShard>> = self.inner.gpus.shards.iter().collect();
+        shards.retain(|shard| gpu.is_none_or(|uuid| uuid == shard.gpu.info().uuid));
+        let pages = shards.iter().map(|shard| shard.budget() / PAGE_BYTES);
+        let weights: Vec<u32> = pages
+            .map(|pages| u32::try_from(pages).unwrap_or(u32::MAX))
+            .collect();
+        if weights.iter().all(|weight| *weight == 0) {
+            return;
+        }
+        let placement = Placement::new(&weights);
+        let mut lists: Vec<Vec<BlockAddress>> = vec![Vec::new(); shards.len()];
+        for address in addresses {
+            if !shards.iter().any(|shard| shard.touch(&address.key))
+                && let Some(list) = lists.get_mut(placement.run(&address.run))
+                && list.len() < PROMOTION_BLOCKS_MAX
+            {
+                list.push(*address);
+            }
+        }
+        for (shard, addresses) in shards.into_iter().zip(lists) {
+            if !addresses.is_empty() {
+                shard.promote_later(Promotion {
+                    cache: self.clone(),
+                    domain: *domain,
+                    addresses,
+                });
+            }
+        }
+    }
+
+    /// Copies a block from this GPU's shard to `to` on the same GPU. Returns whether the shard has it, unencoded and of that length.
+    ///
+    /// # Errors
+    /// When the copy fails.
+    pub async fn copy_on_gpu(
+        &self,
+        domain: &Domain,
+        key: &BlockKey,
+        gpu: Uuid,
+        to: Place,
+    ) -> Result<bool, GpuError> {
+        let Some(shard) = self.inner.gpus.named(gpu) else {
+            return Ok(false);
+        };
+        let block = shard.find(key).filter(|block| {
+            block.domain.arena == domain.arena
+                && block.header.codec == Codec::Raw
+                && block.header.payload_bytes == to.len()
+                && domain.encoding().takes(&block.header)
+        });
+        let Some(block) = block else {
+            return Ok(false);
+        };
+        shard.gpu.copy(block.buffer.place(), to).await?;
+        shard.count(|counts| counts.hits += 1);
+        Ok(true)
+    }
+
+    /// Promotes blocks in order. It stops at the budget, because further blocks would evict the first ones.
+    pub(crate) async fn upload_all(
+        &self,
+        shard: &GpuShard,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+    ) {
+        let mut left = shard.budget();
+        for address in addresses {
+            if left > 0 && !shard.touch(&address.key) {
+                // A block that is not promoted is still on the host.
+                let _skipped = self.upload(shard, domain, *address, &mut left).await;
+            }
+        }
+    }
+
+    async fn upload(
+        &self,
+        shard: &GpuShard,
+        domain: &Domain,
+        address: BlockAddress,
+        left: &mut u64,
+    ) -> Option<()> {
+        let (epoch, now) = (shard.epoch(), shard.clock.now());
+        let (key, deadline) = (address.key, shard.clock.deadline(HOST_WITHIN));
+        let leases = self
+            .lend_resident(domain, &[address], false, deadline)
+            .await;
+        let lease = leases.ok()?.pop()??;
+        let header = lease.header;
+        let rest = left.checked_sub(header.payload_bytes.next_multiple_of(PAGE_BYTES));
+        *left = rest.unwrap_or(0);
+        rest?;
+        let host = self.shard(self.inner.placement.run(&address.run)).ok()?;
+        let permit = host.gate.enter().ok()?;
+        let listed = host.ask(&permit, key, deadline, ShardMsg::Describe).await;
+        let listed = listed.ok()??;
+        drop(permit);
+        // A copy from the GPU to an engine cannot be verified, so its source is.
+        if !shard.verify(&key, &header, &lease.extents).await {
+            return None;
+        }
+        let buffer = self.allocate(shard, header.payload_bytes).await?;
+        let expires = lease.ttl_ms.map(|ms| now.add_ms(ms));
+        shard.gpu.upload(lease.extents, buffer.place()).await.ok()?;
+        let block = GpuBlock {
+            part: shard.part,
+            address,
+            parent: listed.parent,
+            depth: listed.depth,
+            // The reader may accept a greater loss than this block's key stands for.
+            domain: domain.for_bytes(domain.encoding()),
+            header,
+            expires,
+            buffer,
+        };
+        shard.commit(block, epoch);
+        Some(())
+    }
+
+    /// Evicts until `bytes` fit, and allocates them. The first failure for lack of memory shrinks the budget, so it tries twice.
+    async fn allocate(&self, shard: &GpuShard, bytes: u64) -> Option<Buffer> {
+        for _ in 0..2 {
+            if bytes > shard.budget() {
+                return None;
+            }
+            while let Some(victim) = shard.victim(bytes) {
+                let deadline = shard.clock.deadline(HOST_WITHIN);
+                let is_demoted = self.copy_to_host(&victim, deadline).await;
+                shard.evict(&victim.address.key);
+                shard.count(|counts| {
+                    counts.evicted += 1;
+                    counts.demoted += u64::from(is_demoted);
+                });
+            }
+            let allocated = shard.gpu.allocate(bytes).await;
+            if !matches!(allocated, Err(GpuError::OutOfMemory)) {
+                return allocated.ok();
+            }
+            shard.count(|counts| counts.out_of_memory += 1);
+            let (gpu, budget) = (shard.gpu.info().uuid, shard.budget());
+            tracing::warn!(%gpu, budget, "a GPU is out of memory; its budget shrinks to what it holds");
+        }
+        None
+    }
+
+    /// Copies a block to its host shard, unless that or the disk has it. Returns whether it did.
+    pub(super) async fn copy_to_host(&self, block: &GpuBlock, deadline: Deadline) -> bool {
+        let Some(shard) = self.inner.gpus.numbered(block.part) else {
+            return false;
+        };
+        let mut put = BlockPut {
+            address: block.address,
+            parent: block.parent,
+            depth: block.depth.into(),
+            header: block.header,
+            payload: Bytes::new(),
+            pin: Pin::None,
+            ttl_ms: block.ttl_ms(shard.clock.now()),
+        };
+        let condition = Condition::OnGpu(block.address.key, block.header.checksum);
+        let reserved = self.reserve_if(&block.domain, &put, condition, deadline);
+        let Ok(Admission::Pages(writer)) = reserved.await else {
+            return false;
+        };
+        let Some(payload) = shard.download(block).await else {
+            return false;
+        };
+        put.payload = payload;
+        matches!(writer.put(&put, deadline).await, Ok(Stored::Copies(_)))
+    }
+
+    /// Writes the blocks that only a GPU has to disk.
+    pub(super) async fn persist_gpus(
+        &self,
+        disk: &Disk,
+        deadline: Deadline,
+    ) -> Result<(), RequestError> {
+        for shard in &self.inner.gpus.shards {
+            let mut next = Some(0);
+            while let Some(from) = next {
+                let (mut blocks, after) = shard.page(from, PERSIST_BLOCKS);
+                blocks.retain(|block| disk.find(&block.address.key).is_none());
+                for block in blocks {
+                    let left = shard.clock.remaining(deadline);
+                    let read = tokio::time::timeout(left, self.inner.gpus.read(&block)).await;
+                    if let Some(lease) = read.map_err(|_| RequestError::Deadline)? {
+                        disk.demote(&block.listed(shard.clock.now()), lease);
+                    }
+                }
+                disk.flush(false, deadline).await?;
+                next = after;
+            }
+        }
+        Ok(())
+    }
+}
