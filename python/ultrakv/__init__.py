@@ -2,6 +2,17 @@
 
 from .client import Client, Namespace
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
+from .gpu import GpuPages, GpuTensor
 from .layout import Layout
 
-__all__ = ["AuthenticationError", "Client", "Layout", "Namespace", "RequestError", "UltraKVError", "UnavailableError"]
+__all__ = [
+    "AuthenticationError",
+    "Client",
+    "GpuPages",
+    "GpuTensor",
+    "Layout",
+    "Namespace",
+    "RequestError",
+    "UltraKVError",
+    "UnavailableError",
+]

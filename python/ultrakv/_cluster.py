@@ -27,7 +27,16 @@ _PROBE_SECONDS = 10.0
 # How long a call waits for a probe when every node has timed out.
 _RECOVERY_SECONDS = 0.05
 # What a failed connection or a malformed response raises.
-_FAILURES = (OSError, ValueError, LookupError, TypeError, struct.error)
+FAILURES = (OSError, ValueError, LookupError, TypeError, struct.error)
+
+
+def _is_this_machine(host: str) -> bool:
+    with contextlib.suppress(OSError):
+        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind) as sock:
+            sock.bind(address)
+            return True
+    return False
 
 
 class Node:
@@ -146,7 +155,7 @@ class Cluster:
 
     def _upgrade(self, tcp: Connection, deadline: float) -> Connection | None:
         """A connection to the same node on its Unix socket, if it is on this machine."""
-        with contextlib.suppress(UltraKVError, *_FAILURES):
+        with contextlib.suppress(UltraKVError, *FAILURES):
             host = tcp.stream.socket.getpeername()[0]
             is_own = host == tcp.stream.socket.getsockname()[0]
             if not tcp.local or not (is_own or ipaddress.ip_address(host).is_loopback):
@@ -192,6 +201,28 @@ class Cluster:
             raise RequestError("local_unavailable", detail, 'use transport="auto"')
         raise ProtocolError(detail)
 
+    def connect_to_gpu(self, gpu: str, deadline: float) -> Connection | None:
+        """A new connection, on its Unix socket, to a node that uses this GPU."""
+        tried: list[Node] = []
+        # Each connection may reveal more nodes.
+        while node := next((node for node in self._nodes() if node not in tried), None):
+            tried.append(node)
+            if not (node.is_seed or _is_this_machine(node.address[0])) or not self._is_up(node):
+                continue
+            try:
+                connection = self._connect(node, deadline)
+            except AuthenticationError:
+                raise
+            except UltraKVError:
+                continue
+            except FAILURES as error:
+                self._mark_down(node, error)
+                continue
+            if gpu in connection.gpus:
+                return connection
+            connection.close()
+        return None
+
     def _use(self, node: Node, connection: Connection, request: Callable[[Connection], T], deadline: float, limit: float | None) -> T:
         if limit is not None:
             deadline = min(deadline, monotonic() + limit)
@@ -225,7 +256,7 @@ class Cluster:
             if node.is_seed or error.code != "address_refused":
                 raise
             raise self._mark_down(node, error) from None
-        except _FAILURES as error:
+        except FAILURES as error:
             raise self._mark_down(node, error) from None
 
     def _mark_down(self, node: Node, error: Exception) -> UnavailableError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import socket
 import ssl
@@ -28,6 +29,8 @@ CLOSED = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 _REGIONS_MAX = 64
 _PARTS_MAX = 512
 _NOT_STORED = 2
+# A connection with GPU pages has no other region.
+_PAGES_REGION = 1
 _U32 = struct.Struct("<I")
 _U64 = struct.Struct("<Q")
 _ITEM = struct.Struct("<IIQQ")
@@ -97,6 +100,8 @@ class Connection:
             self.local: str | None = description["local"]
             self.block_bytes_max: int = description["block_bytes_max"]
             self.members = _members(description["nodes"])
+            # The GPUs on which this connection can register pages.
+            self.gpus: list[str] = description.get("gpus", []) if self._is_local else []
         except BaseException:
             sock.close()
             raise
@@ -217,6 +222,37 @@ class Connection:
             raise
         for block, outcome in zip(blocks, self._response(STORE), strict=True):
             done[block.position] = outcome < _NOT_STORED
+
+    def register_pages(self, registration: bytes) -> None:
+        self._call(REGISTER, _U32.pack(_PAGES_REGION) + registration)
+
+    def unregister_pages(self) -> None:
+        self._call(UNREGISTER, _U32.pack(_PAGES_REGION))
+
+    def transfer_pages(self, kind: int, chain: Chain, start: int, pages: Sequence[int], block_bytes: int) -> int:
+        """A LOAD or STORE of GPU pages. However it ends, the pages can be reused afterwards."""
+        items = [_ITEM.pack(position, _PAGES_REGION, page, block_bytes) for position, page in enumerate(pages, start)]
+        try:
+            body = self._call(kind, chain.encode(self.stream.deadline) + _U32.pack(len(items)) + b"".join(items))
+        except UltraKVError:
+            raise  # The node has finished with the pages.
+        except BaseException:
+            with contextlib.suppress(OSError):
+                # From here on the node stores nothing that it reads, and starts no more copies.
+                self.stream.socket.shutdown(socket.SHUT_WR)
+                if kind == LOAD:
+                    self._await_close()
+            raise
+        if kind == LOAD:
+            return int(_U32.unpack(body)[0])
+        return (body + bytes([_NOT_STORED])).index(_NOT_STORED)
+
+    def _await_close(self) -> None:
+        """Waits without a limit: unlike shared memory, GPU pages cannot be taken away from the node."""
+        while True:
+            with contextlib.suppress(BlockingIOError, TimeoutError):
+                if not self.stream.socket.recv(4096):
+                    return
 
     def _send_blocks(self, request: bytes, blocks: list[Block], places: Places) -> None:
         """Hashes and sends piece by piece, while the node works on earlier pieces."""

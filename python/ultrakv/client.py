@@ -19,9 +19,10 @@ from urllib.parse import urlsplit
 
 from . import _memory
 from ._cluster import Cluster
-from ._connection import HELD, Chain, Connection, Location, Member
+from ._connection import HELD, LOAD, STORE, Chain, Connection, Location, Member
 from ._memory import Block
 from .errors import RequestError, UnavailableError
+from .gpu import GpuPages, GpuTensor
 from .layout import Layout
 
 logger = logging.getLogger("ultrakv")
@@ -207,6 +208,15 @@ class Client:
         """Whether all of `buffer` is memory that local nodes can access directly."""
         (block,) = _memory.blocks_of([buffer], 0, writable=False)
         return _memory.find_regions([block.view])[0][0] is not None
+
+    def gpu_pages(self, device: int, tensors: Sequence[GpuTensor], page_count: int) -> GpuPages:
+        """Exports K/V pages in GPU memory, for `Namespace.load_pages` and `store_pages`.
+
+        A block is one page of every tensor, in order. The CUDA context of GPU number
+        `device` must be current on this thread. Raises `UnavailableError` with the
+        code ``gpu_ipc_unavailable`` if the memory cannot be exported.
+        """
+        return GpuPages(self._cluster, device, tensors, page_count)
 
     def _deadline(self, timeout: float | None) -> float:
         if self._closed:
@@ -396,6 +406,35 @@ class Namespace:
         call = self._store_call(keys, buffers, start, ttl, next_use, timeout)
         return self._client._submit(self._client._store, *call)
 
+    def load_pages(
+        self, keys: Sequence[bytes], gpu: GpuPages, pages: Sequence[int], start: int = 0, *, timeout: float | None = None
+    ) -> int:
+        """As `load`, into GPU pages on which no work of the engine is pending.
+
+        It raises `UnavailableError` instead of reporting a miss, so that the caller can
+        copy through host memory. After a timeout it waits until the node has stopped writing.
+        """
+        deadline = self._client._deadline(timeout)
+        if not 0 <= start <= _length(keys) - len(pages):
+            raise _count_error(keys, pages, start)
+        return gpu._transfer(LOAD, Chain(self._options, keys[: start + len(pages)]), start, pages, deadline)
+
+    def store_pages(
+        self,
+        keys: Sequence[bytes],
+        gpu: GpuPages,
+        pages: Sequence[int],
+        start: int = 0,
+        *,
+        ttl: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """As `store`, from GPU pages that the engine has finished writing."""
+        deadline = self._client._deadline(timeout)
+        if not 0 <= start == _length(keys) - len(pages):
+            raise _count_error(keys, pages, start)
+        return gpu._transfer(STORE, Chain(self._options + _milliseconds("ttl", ttl), keys), start, pages, deadline)
+
     def expect(self, keys: Sequence[bytes], next_use: float, *, timeout: float | None = None) -> None:
         """Hints to eviction that the chain will be used in `next_use` seconds."""
         client = self._client
@@ -434,6 +473,6 @@ def _length(keys: Sequence[bytes]) -> int:
         raise RequestError("key_invalid", "keys must be a sequence of bytes") from None
 
 
-def _count_error(keys: Sequence[bytes], blocks: list[Block], start: int) -> RequestError:
+def _count_error(keys: Sequence[bytes], blocks: Sequence[object], start: int) -> RequestError:
     detail = f"{len(blocks)} buffers do not match {len(keys)} keys with start={start}"
     return RequestError("buffer_count", detail, "pass a buffer for each of keys[start:]")

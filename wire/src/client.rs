@@ -25,14 +25,19 @@ pub const KEY_BYTES_MAX: usize = 512;
 /// The bit of a placement that says that the block is cached.
 pub const CACHED: u16 = 1 << 15;
 
+/// The most tensors, and the most allocations, of one set of GPU pages.
+pub const GPU_TENSORS_MAX: usize = 512;
+
 const ITEM_BYTES: usize = 24;
+/// The longest `REGISTER`; the most GPU pages fit.
+const REGISTER_BYTES_MAX: usize = 64 << 10;
 
 /// What a frame is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Opens a connection.
     Hello,
-    /// Registers shared memory.
+    /// Registers shared memory or GPU pages.
     Register,
     /// Ends a registration.
     Unregister,
@@ -117,6 +122,11 @@ pub enum Malformed {
         "items must select keys of the chain in increasing order, and may have an offset only with a region"
     )]
     Item,
+    /// GPU pages with a count or a size out of range.
+    #[error(
+        "GPU pages need a region number, at least one page, 1 to {GPU_TENSORS_MAX} handles and tensors, and 1 <= page_bytes <= page_stride"
+    )]
+    GpuPages,
 }
 
 impl From<bytes::TryGetError> for Malformed {
@@ -137,7 +147,8 @@ pub fn parse_head(head: [u8; HEAD_BYTES]) -> Result<(Kind, usize), Malformed> {
     let kind = requests.find(|kind| kind.row().0 == number);
     let kind = kind.ok_or(Malformed::Head)?;
     let length_max = match kind {
-        Kind::Hello | Kind::Register | Kind::Unregister => JSON_BYTES_MAX,
+        Kind::Hello | Kind::Unregister => JSON_BYTES_MAX,
+        Kind::Register => REGISTER_BYTES_MAX,
         _ => BODY_BYTES_MAX,
     };
     match count(&mut length.as_slice())? {
@@ -260,6 +271,85 @@ impl Item {
 pub fn parse_region(body: &[u8]) -> Result<u32, Malformed> {
     let number = body.try_into().map_err(|_| Malformed::Length)?;
     Ok(u32::from_le_bytes(number))
+}
+
+/// The long form of `REGISTER`: an engine's K/V pages in GPU memory. A block is one page of every tensor, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GpuPages {
+    /// The client's number for them.
+    pub region: u32,
+    /// The GPU's UUID.
+    pub gpu: [u8; 16],
+    /// Pages in each tensor.
+    pub page_count: u32,
+    /// The CUDA IPC handle of each allocation.
+    pub handles: Vec<[u8; 64]>,
+    /// Where the pages are.
+    pub tensors: Vec<GpuTensor>,
+}
+
+/// Pages at a constant distance in one allocation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GpuTensor {
+    /// The index of the allocation's handle; not checked.
+    pub handle: usize,
+    /// Where page 0 begins in the allocation.
+    pub offset: u64,
+    /// The length of a page.
+    pub page_bytes: u64,
+    /// From the start of one page to that of the next.
+    pub page_stride: u64,
+}
+
+impl GpuPages {
+    /// Parses the body of a `REGISTER` that is longer than a region number.
+    ///
+    /// # Errors
+    /// For counts or sizes out of range, and for a body of another length.
+    pub fn parse(mut body: &[u8]) -> Result<Self, Malformed> {
+        let body = &mut body;
+        let (region, gpu) = (body.try_get_u32_le()?, array(body)?);
+        let page_count = body.try_get_u32_le()?;
+        let (handle_count, tensor_count) = (count(body)?, count(body)?);
+        let counts = 1..=GPU_TENSORS_MAX;
+        if region == 0
+            || page_count == 0
+            || !counts.contains(&handle_count)
+            || !counts.contains(&tensor_count)
+        {
+            return Err(Malformed::GpuPages);
+        }
+        let (mut handles, mut tensors) = (Vec::new(), Vec::new());
+        for _ in 0..handle_count {
+            handles.push(array(body)?);
+        }
+        for _ in 0..tensor_count {
+            let tensor = GpuTensor {
+                handle: count(body)?,
+                offset: body.try_get_u64_le()?,
+                page_bytes: body.try_get_u64_le()?,
+                page_stride: body.try_get_u64_le()?,
+            };
+            if !(1..=tensor.page_stride).contains(&tensor.page_bytes) {
+                return Err(Malformed::GpuPages);
+            }
+            tensors.push(tensor);
+        }
+        if !body.is_empty() {
+            return Err(Malformed::Length);
+        }
+        Ok(Self {
+            region,
+            gpu,
+            page_count,
+            handles,
+            tensors,
+        })
+    }
+}
+
+fn array<const N: usize>(body: &mut &[u8]) -> Result<[u8; N], Malformed> {
+    take(body, N)?.try_into().map_err(|_| Malformed::Length)
 }
 
 const fn has_items(kind: Kind) -> bool {

@@ -30,6 +30,7 @@ class Options:
     revision: str | None = None
     timeout: float = 10.0
     lookup_timeout: float = 1.0
+    gpu_ipc: bool = True
 
     @classmethod
     def parse(cls, extra: dict[str, Any]) -> Options:

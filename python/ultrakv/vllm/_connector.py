@@ -74,7 +74,8 @@ class UltraKVConnector(KVConnectorBase_V1):
             f"tp{shard}of{tensor.world_size // replicas}/pp{pipeline.rank_in_group}of{pipeline.world_size}",
         )
         logger.info("UltraKV stores %d-byte blocks as %s", pages.block_bytes, self._model)
-        self._worker = Worker(self._client, self._namespace(self._model), pages, self._options.timeout, is_writer=replica == 0)
+        cache, options = self._namespace(self._model), self._options
+        self._worker = Worker(self._client, cache, pages, options.timeout, is_writer=replica == 0, use_ipc=options.gpu_ipc)
 
     def get_handshake_metadata(self) -> Handshake:
         return Handshake(self._model)

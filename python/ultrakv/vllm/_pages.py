@@ -15,7 +15,9 @@ import numpy as np
 import torch
 
 from .._memory import address_of
+from ..client import Client
 from ..errors import RequestError
+from ..gpu import GpuPages, GpuTensor
 
 
 @dataclass
@@ -66,9 +68,12 @@ class Pages:
         names = {tensors[name].data_ptr(): name for name in specs}
         runs: list[_Run] = []
         self.description: list[Any] = []
+        self._layers: list[GpuTensor] = []
+        self._page_count = page_count
         for _, name in sorted(names.items()):
             tensor, page_bytes = tensors[name], specs[name].page_size_bytes
             layer = _layer(tensor, page_bytes, page_count)
+            self._layers.append(GpuTensor(tensor.data_ptr(), page_bytes, layer.page_stride))
             if not runs or not runs[-1].extend(layer):
                 runs.append(layer)
             shape = (*tensor.shape[1:], *tensor.stride()[1:])
@@ -92,6 +97,10 @@ class Pages:
         amx = torch.cpu._is_amx_tile_supported()
         return f"cpu/{torch.backends.cpu.get_cpu_capability()}/{amx}"
 
+    def export(self, client: Client) -> GpuPages | None:
+        """The pages for CUDA IPC, if they are on a GPU. Its blocks have the same bytes as those of `copy`."""
+        return None
+
     def pin(self, staging: memoryview) -> None:
         """Prepares staging memory for copies."""
 
@@ -111,7 +120,7 @@ class Pages:
 
 
 class CudaPages(Pages):
-    """Pages on a GPU, copied through pinned staging on a stream of their own."""
+    """Pages on a GPU. Without CUDA IPC they are copied through pinned staging on a stream of their own."""
 
     def _view(self, tensor: Any, shape: Any, strides: Any) -> Any:
         view = torch.empty(0, dtype=torch.uint8, device=tensor.device)
@@ -120,6 +129,9 @@ class CudaPages(Pages):
 
     def kernel_family(self) -> str:
         return f"cuda/{torch.cuda.get_device_capability(self.device)}"
+
+    def export(self, client: Client) -> GpuPages | None:
+        return client.gpu_pages(self.device.index, self._layers, self._page_count)
 
     def pin(self, staging: memoryview) -> None:
         with torch.cuda.device(self.device):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import queue
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
@@ -12,7 +13,8 @@ from time import monotonic
 from typing import Any
 
 from ..client import Client, Namespace
-from ..errors import UnavailableError
+from ..errors import UltraKVError, UnavailableError
+from ..gpu import GpuPages
 from ._messages import Step, Transfer
 from ._pages import Pages
 
@@ -25,13 +27,15 @@ _CHUNKS = 3
 _LOAD_THREADS = 2
 # An idle engine polls in a tight loop, which would take the GIL from the transfers.
 _IDLE_WAIT_SECONDS = 0.005
+# After CUDA IPC has failed, transfers are staged for this long.
+_IPC_RETRY_SECONDS = 30.0
 
 
 class _Staging:
     """Shared memory for one transfer at a time.
 
-    Nodes never see vLLM's pages, so a late write cannot reach a page that vLLM has
-    reused. Staging that a timed-out load has detached is replaced.
+    Nodes do not see vLLM's pages this way, so a late write cannot reach a page that
+    vLLM has reused. Staging that a timed-out load has detached is replaced.
     """
 
     def __init__(self, client: Client, pages: Pages) -> None:
@@ -60,14 +64,57 @@ class _Staging:
         self._pages.unpin(self._memory)
 
 
+class _Ipc:
+    """vLLM's GPU pages as the local node maps them, for as long as that works."""
+
+    def __init__(self, client: Client, pages: Pages | None, timeout: float) -> None:
+        self._gpu: GpuPages | None = None
+        self._retry_at = 0.0
+        self._unreported = threading.Semaphore()
+        try:
+            self._gpu = None if pages is None else pages.export(client)
+            if self._gpu is not None:
+                self._gpu.connect(timeout)
+        except UltraKVError as error:
+            self._failed(error)
+
+    def is_usable(self) -> bool:
+        return self._gpu is not None and monotonic() >= self._retry_at
+
+    def run(self, transfer: Callable[[GpuPages], int], fence: Any) -> int | None:
+        """The transfer's result, or `None` if it must be staged."""
+        if self._gpu is None or not self.is_usable():
+            return None
+        # The node cannot wait for the engine's stream.
+        fence.synchronize()
+        try:
+            return transfer(self._gpu)
+        except UltraKVError as error:
+            if error.code not in ("gpu_ipc_unavailable", "gpu_failed", "unreachable"):
+                raise
+            self._failed(error)
+            return None
+
+    def _failed(self, error: UltraKVError) -> None:
+        self._retry_at = monotonic() + _IPC_RETRY_SECONDS
+        if self._unreported.acquire(blocking=False):
+            logger.warning("UltraKV copies GPU pages through pinned host memory: %s", error)
+
+    def close(self) -> None:
+        if self._gpu is not None:
+            self._gpu.close()
+
+
 class Worker:
-    def __init__(self, client: Client, cache: Namespace, pages: Pages, timeout: float, *, is_writer: bool) -> None:
+    def __init__(self, client: Client, cache: Namespace, pages: Pages, timeout: float, *, is_writer: bool, use_ipc: bool = True) -> None:
         self._client, self._cache, self._pages = client, cache, pages
         self._timeout = timeout
         self._is_writer = is_writer
-        self._stagings: queue.LifoQueue[_Staging] = queue.LifoQueue()
+        self._ipc = _Ipc(client, pages if use_ipc else None, timeout)
+        # With CUDA IPC, staging is allocated only when a transfer needs it.
+        self._stagings: queue.LifoQueue[_Staging | None] = queue.LifoQueue()
         for _ in range(_LOAD_THREADS + is_writer):
-            self._stagings.put(_Staging(client, pages))
+            self._stagings.put(None if self._ipc.is_usable() else _Staging(client, pages))
         self._loader = ThreadPoolExecutor(_LOAD_THREADS, "ultrakv-load")
         self._saver = ThreadPoolExecutor(1, "ultrakv-save")
         self._loads: dict[str, Future[list[int]]] = {}
@@ -110,8 +157,10 @@ class Worker:
     def close(self) -> None:
         self._loader.shutdown(cancel_futures=True)
         self._saver.shutdown()
+        self._ipc.close()
         while not self._stagings.empty():
-            self._stagings.get().close()
+            if staging := self._stagings.get():
+                staging.close()
 
     @contextmanager
     def _staged(self) -> Iterator[tuple[_Staging, deque[Future[int]]]]:
@@ -119,6 +168,7 @@ class Worker:
         staging = self._stagings.get()
         calls: deque[Future[int]] = deque()
         try:
+            staging = staging or _Staging(self._client, self._pages)
             staging.renew()
             yield staging, calls
         finally:
@@ -136,6 +186,12 @@ class Worker:
         return transfer.pages[loaded:]
 
     def _load_chunks(self, transfer: Transfer, fence: Any, deadline: float) -> Iterator[int]:
+        def load(gpu: GpuPages) -> int:
+            return self._cache.load_pages(transfer.keys, gpu, transfer.pages, transfer.start, timeout=_time_left(deadline))
+
+        if (loaded := self._ipc.run(load, fence)) is not None:
+            yield loaded
+            return
         with self._staged() as (staging, calls):
             size = staging.chunk_blocks
             chunks = [(at, staging.chunks[at // size % _CHUNKS][: len(transfer.pages) - at]) for at in range(0, len(transfer.pages), size)]
@@ -163,6 +219,12 @@ class Worker:
     def _save_chunks(self, transfer: Transfer, fence: Any, deadline: float) -> None:
         keys = transfer.keys
         cached = self._cache.lookup(keys, timeout=_time_left(deadline))
+
+        def store(gpu: GpuPages) -> int:
+            return self._cache.store_pages(keys, gpu, transfer.pages[cached : len(keys)], cached, timeout=_time_left(deadline))
+
+        if self._ipc.run(store, fence) is not None:
+            return
         with self._staged() as (staging, calls):
             size = staging.chunk_blocks
             for number, at in enumerate(range(cached, len(keys), size)):

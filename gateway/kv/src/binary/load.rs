@@ -1,4 +1,4 @@
-//! `LOAD`: sends blocks from their leased pages, or copies them into the client's shared memory.
+//! `LOAD`: sends blocks from their leased pages, or copies them into the client's shared memory or GPU pages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,14 +18,25 @@ const WINDOW_BLOCKS_MAX: usize = 1_024;
 
 impl Session {
     pub(super) async fn load(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
-        for item in &request.items {
-            self.regions.range(item)?;
-        }
+        let shared = Arc::clone(&self.shared);
+        let cluster = &shared.state.cluster;
+        let window_bytes = WINDOW_BYTES_MAX.min(cluster.cache().bytes_max() / 32);
+        let Some(region) = self.check_items(request)? else {
+            return self.load_to_host(request, window_bytes).await;
+        };
+        let loaded = region.load(cluster, request, window_bytes).await?;
+        Ok(loaded.to_le_bytes().to_vec())
+    }
+
+    async fn load_to_host(
+        &mut self,
+        request: &Request,
+        window_bytes: u64,
+    ) -> Result<Vec<u8>, Problem> {
         let shared = Arc::clone(&self.shared);
         let cluster = &shared.state.cluster;
         let (domain, deadline) = (&request.domain, request.deadline);
         let budget_bytes = cluster.cache().bytes_max();
-        let window_bytes = WINDOW_BYTES_MAX.min(budget_bytes / 32);
         let addresses = request.item_addresses();
         let is_one_window = window_length(&request.items, window_bytes) == addresses.len();
         let mut is_resident = Vec::new();
@@ -88,7 +99,7 @@ impl Session {
 }
 
 /// How many of these items are in the first window.
-fn window_length(items: &[Item], window_bytes: u64) -> usize {
+pub(super) fn window_length(items: &[Item], window_bytes: u64) -> usize {
     let mut bytes = 0_u64;
     let fitting = items.iter().take(WINDOW_BLOCKS_MAX).take_while(|item| {
         let is_first = bytes == 0;

@@ -2,6 +2,7 @@
 //!
 //! `docs/binary-protocol.md` is the specification, and `ultrakv_wire::client` parses the frames.
 
+mod gpu;
 mod load;
 mod namespace;
 mod region;
@@ -74,6 +75,10 @@ struct NodesAnswer {
     local: Option<String>,
     /// The largest block that it stores.
     block_bytes_max: u64,
+    /// The UUIDs of the GPUs on which engines can register their pages; absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    gpus: Vec<String>,
     /// This node, then the other members that are up.
     nodes: Vec<NodeAddress>,
 }
@@ -97,12 +102,15 @@ impl NodesAnswer {
                 id: node.id.to_string(),
                 address: node.address,
             });
+        let mut gpus = state.cluster.cache().gpus();
+        gpus.retain(|gpu| gpu.loss().is_none());
         Self {
             version: VERSION,
             node: state.cluster.node_id().to_string(),
             tls: state.settings.http.tls_cert.is_some(),
             local: state.local_socket.as_deref().map(str::to_owned),
             block_bytes_max: state.cluster.cache().block_bytes_max(),
+            gpus: gpus.iter().map(|gpu| gpu.info().uuid.to_string()).collect(),
             nodes: nodes.collect(),
         }
     }

@@ -123,6 +123,10 @@ impl Regions {
         self.0.remove(&number);
     }
 
+    pub(super) fn contains(&self, number: u32) -> bool {
+        self.0.contains_key(&number)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

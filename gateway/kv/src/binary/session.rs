@@ -1,6 +1,7 @@
 //! A binary protocol session: `HELLO`, then one request at a time.
 
 use std::collections::BTreeMap;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use axum::http::StatusCode;
@@ -12,8 +13,9 @@ use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Credential;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, Transport};
-use ultrakv_wire::client::{CACHED, Chain, Kind, VERSION, parse_head, parse_region};
+use ultrakv_wire::client::{CACHED, Chain, GpuPages, Kind, VERSION, parse_head, parse_region};
 
+use super::gpu::{self, GpuRegion};
 use super::namespace::Request;
 use super::region::Regions;
 use super::socket::Socket;
@@ -31,6 +33,9 @@ pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
     pub(super) socket: Socket,
     pub(super) regions: Regions,
+    gpu_region: Option<Arc<GpuRegion>>,
+    /// A second descriptor of a Unix socket, on a node with GPUs.
+    local_socket: Option<Arc<OwnedFd>>,
     client: Client,
     /// None before `HELLO`.
     credential: Option<Credential>,
@@ -39,10 +44,18 @@ pub(super) struct Session {
 /// Serves a connection until it ends.
 pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Client) {
     let limits = &shared.state.settings.limits;
+    let local_socket = match &transport {
+        Transport::Local(stream) if !shared.state.cluster.cache().gpus().is_empty() => {
+            stream.as_fd().try_clone_to_owned().ok().map(Arc::new)
+        }
+        _ => None,
+    };
     let mut session = Session {
         socket: Socket::new(transport, limits.header_timeout),
         shared: Arc::clone(&shared),
         regions: Regions::default(),
+        gpu_region: None,
+        local_socket,
         client,
         credential: None,
     };
@@ -91,14 +104,9 @@ impl Session {
         };
         let caller = shared.gate.authorize(credential, verb, kind.name())?;
         if matches!(kind, Kind::Register | Kind::Unregister) {
-            let number = parse_region(&body).map_err(malformed)?;
-            if kind == Kind::Register {
-                self.regions
-                    .register(number, self.socket.take_file(), &shared.regions)?;
-            } else {
-                self.regions.unregister(number);
-            }
-            self.client.keep_open(!self.regions.is_empty());
+            self.register(kind, &body).await?;
+            let has_memory = !self.regions.is_empty() || self.gpu_region.is_some();
+            self.client.keep_open(has_memory);
             return Ok(Vec::new());
         }
         let admitted = shared.gate.charge(&caller).await?;
@@ -116,6 +124,55 @@ impl Session {
             }
             _ => self.locate(&request).await,
         }
+    }
+
+    /// Handles `REGISTER` and `UNREGISTER`.
+    async fn register(&mut self, kind: Kind, body: &[u8]) -> Result<(), Problem> {
+        if kind == Kind::Register && body.len() > size_of::<u32>() {
+            let pages = GpuPages::parse(body).map_err(malformed)?;
+            if self.gpu_region.is_some() || self.regions.contains(pages.region) {
+                return Err(gpu::invalid(
+                    "this connection has GPU pages, or the region number is in use",
+                ));
+            }
+            let (shared, socket) = (Arc::clone(&self.shared), self.local_socket.clone());
+            let region = GpuRegion::open(pages, shared.state.cluster.cache(), socket).await?;
+            self.gpu_region = Some(Arc::new(region));
+            return Ok(());
+        }
+        let number = parse_region(body).map_err(malformed)?;
+        let is_on_gpu = self.gpu_region(number).is_some();
+        if kind == Kind::Unregister {
+            self.regions.unregister(number);
+            if is_on_gpu {
+                self.gpu_region = None;
+            }
+            return Ok(());
+        }
+        let file = self.socket.take_file();
+        if is_on_gpu {
+            return Err(gpu::invalid("the region number is in use"));
+        }
+        self.regions.register(number, file, &self.shared.regions)
+    }
+
+    /// The GPU pages, if they have this number.
+    pub(super) fn gpu_region(&self, number: u32) -> Option<Arc<GpuRegion>> {
+        let region = self.gpu_region.as_ref();
+        region.filter(|region| region.number == number).cloned()
+    }
+
+    /// Checks where the request's blocks lie, and returns the GPU pages if they lie there.
+    pub(super) fn check_items(&self, request: &Request) -> Result<Option<Arc<GpuRegion>>, Problem> {
+        let first = request.items.first();
+        if let Some(region) = first.and_then(|item| self.gpu_region(item.region)) {
+            region.check(&request.items)?;
+            return Ok(Some(region));
+        }
+        for item in &request.items {
+            self.regions.range(item)?;
+        }
+        Ok(None)
     }
 
     async fn hello(&mut self, body: &[u8]) -> Result<Vec<u8>, Problem> {

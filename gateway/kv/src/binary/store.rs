@@ -1,4 +1,4 @@
-//! `STORE`: receives the blocks of a chain in order, from the socket or from the client's shared memory.
+//! `STORE`: receives the blocks of a chain in order, from the socket or from the client's shared memory or GPU pages.
 
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, Kind};
 
+use super::gpu::GpuRegion;
 use super::namespace::Request;
 use super::session::Session;
 use crate::KvState;
@@ -29,28 +30,14 @@ impl Session {
     pub(super) async fn store(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
         let shared = Arc::clone(&self.shared);
         let state = &shared.state;
-        let length_max = state.cluster.cache().block_bytes_max();
-        for item in &request.items {
-            check_block(item.length, request.tokens, length_max)?;
-            self.regions.range(item)?;
-            if let Some(bytes) = request.block_bytes.filter(|bytes| *bytes != item.length) {
-                let detail = format!(
-                    "block {} has {} bytes, but its layout requires {bytes}",
-                    item.index, item.length
-                );
-                return Err(Problem::bad_request("layout_mismatch", detail)
-                    .hint("declare the blocks' actual layout, or none"));
-            }
-        }
+        let cache = state.cluster.cache();
+        check_lengths(request, cache.block_bytes_max())?;
+        let gpu_region = self.check_items(request)?;
         let mut outcomes = Vec::with_capacity(request.items.len());
         let first = request.items.first().map_or(0, Item::position);
         let (prefix, _) = request.addresses.split_at(first);
         // Without it the blocks are stored all the same, and evicted in a worse order.
-        let _busy = state
-            .cluster
-            .cache()
-            .continue_after(prefix, request.deadline)
-            .await;
+        let _busy = cache.continue_after(prefix, request.deadline).await;
         let (mut uncommitted, mut previous) = (None, prefix.last().copied());
         for (item, address) in request.items.iter().zip(request.item_addresses()) {
             // The blocks between two items are on other nodes, so a run is linked to the item before it.
@@ -87,6 +74,10 @@ impl Session {
             }
         }
         outcomes.extend(commit(uncommitted).await?);
+        if let Some(region) = gpu_region {
+            let addresses = request.item_addresses();
+            cache.promote_to_gpu(&request.domain, addresses.iter(), Some(region.uuid()));
+        }
         request.hint(state).await;
         Ok(outcomes)
     }
@@ -108,6 +99,9 @@ impl Session {
             pin: Pin::None,
             ttl_ms: request.ttl_ms,
         };
+        if let Some(region) = self.gpu_region(item.region) {
+            return receive_page(state, request, &region, item, put).await;
+        }
         let begin = || Upload::begin(state, &request.domain, put, Ack::One, request.deadline);
         let stall = state.settings.limits.header_timeout;
         let range = self.regions.range(item)?;
@@ -147,9 +141,51 @@ impl Session {
 
     /// Discards an item's bytes and checksum.
     async fn skip(&mut self, item: &Item) -> Result<(), Problem> {
+        if self.gpu_region(item.region).is_some() {
+            return Ok(());
+        }
         let inline_bytes = if item.region == 0 { item.length } else { 0 };
         self.socket.skip(inline_bytes + 8).await
     }
+}
+
+fn check_lengths(request: &Request, length_max: u64) -> Result<(), Problem> {
+    for item in &request.items {
+        check_block(item.length, request.tokens, length_max)?;
+        if let Some(bytes) = request.block_bytes.filter(|bytes| *bytes != item.length) {
+            let detail = format!(
+                "block {} has {} bytes, but its layout requires {bytes}",
+                item.index, item.length
+            );
+            return Err(Problem::bad_request("layout_mismatch", detail)
+                .hint("declare the blocks' actual layout, or none"));
+        }
+    }
+    Ok(())
+}
+
+/// Receives a block from the client's GPU pages. From here on it takes the path of any other block.
+async fn receive_page<'a>(
+    state: &'a KvState,
+    request: &'a Request,
+    region: &GpuRegion,
+    item: &Item,
+    put: BlockPut,
+) -> Result<Received<'a>, Problem> {
+    let begun = Upload::begin(state, &request.domain, put, Ack::One, request.deadline);
+    let mut upload = match begun.await {
+        Ok(upload) => upload,
+        Err(error) => return declined(error).map(Received::Settled),
+    };
+    if let Some(stored) = upload.settled() {
+        return Ok(Received::Settled(stored));
+    }
+    let (length, mut heap) = (usize::try_from(item.length).unwrap_or(usize::MAX), None);
+    state.pools.take_heap(length, &mut heap)?;
+    let mut page = region.download(item).await?;
+    let stall = state.settings.limits.header_timeout;
+    upload.receive(&mut page, false, stall).await?;
+    Ok(Received::Whole(Box::new(upload)))
 }
 
 /// The outcome of committing `upload`, if there is one.
