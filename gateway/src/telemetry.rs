@@ -5,6 +5,7 @@
 //! the original's documentation and exporter gave one name different meanings, the documented meaning is used.
 
 mod exposition;
+mod gpu;
 mod names;
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
@@ -130,6 +131,7 @@ pub(crate) fn render(recorded: &str, figures: &Figures, certificates: &Certifica
     names::ours(&mut exposition, figures);
     names::expiries(&mut exposition, &certificates.expiries());
     names::documented(&mut exposition, figures);
+    gpu::devices(&mut exposition, &figures.gpu.devices);
     exposition.finish()
 }
 

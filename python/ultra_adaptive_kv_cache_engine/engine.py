@@ -178,8 +178,8 @@ class UltraAdaptiveKVCacheEngine:
 
         Returns:
             ``total_requests``, ``cache_hits``, ``cache_misses``; ``hit_rate`` and ``memory_usage`` (0 to 1); ``avg_latency``,
-            ``p50_latency``, ``p95_latency`` and ``p99_latency`` (milliseconds); ``throughput_rps``; ``gpu_utilization`` (``None``: no
-            GPU is used); and the node's own words, with details under ``process``, ``cache`` and ``memory``.
+            ``p50_latency``, ``p95_latency`` and ``p99_latency`` (milliseconds); ``throughput_rps``; ``gpu_utilization`` (the used part
+            of the GPUs' budgets, or ``None``); and the node's own words, with details under ``process``, ``cache`` and ``memory``.
 
         Raises:
             EngineError: When the node refuses.
@@ -187,6 +187,7 @@ class UltraAdaptiveKVCacheEngine:
         """
         stats = self._ask("GET", f"{_API}/stats")
         process = stats["process"]
+        gpu_used, gpu_limit = (sum(gpu[name] for gpu in stats.get("gpus", ())) for name in ("used_bytes", "limit_bytes"))
         return {
             **stats,
             "cache_hits": stats["cached_requests"] + process["prefix_hits"],
@@ -195,7 +196,7 @@ class UltraAdaptiveKVCacheEngine:
             "p50_latency": stats["p50_latency_ms"],
             "p95_latency": stats["p95_latency_ms"],
             "p99_latency": stats["p99_latency_ms"],
-            "gpu_utilization": None,
+            "gpu_utilization": gpu_used / gpu_limit if gpu_limit else None,
         }
 
     def clear_cache(self) -> dict[str, Any]:

@@ -8,7 +8,7 @@ use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use serde::Serialize;
-use ultrakv_actors::{ActorInfo, DiskReport, PrefetchReport};
+use ultrakv_actors::{ActorInfo, DiskReport, GpuReport, PrefetchReport};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::outbound::TargetReport;
 use ultrakv_gateway_inference::stats::{Figures, Standing};
@@ -109,6 +109,9 @@ struct StatusAnswer {
     /// The disk tier; null without one.
     #[schema(value_type = Option<Object>)]
     disk: Option<DiskReport>,
+    /// Each GPU shard, and why other GPUs are not used.
+    #[schema(value_type = Object)]
+    gpu: GpuReport,
     /// Seconds since the gateway started.
     uptime_seconds: f64,
     /// Whether the node is shutting down.
@@ -249,6 +252,7 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusAn
         used_bytes: figures.cache().usage.bytes,
         limit_bytes: figures.bytes_max,
         disk: figures.disk,
+        gpu: figures.gpu,
         uptime_seconds: figures.uptime_seconds,
         draining: figures.draining,
         warnings: warnings(&state).len(),

@@ -15,6 +15,7 @@ enum Unit {
     Milliseconds,
     PerSecond,
     Bytes,
+    Text,
 }
 
 /// The documented figures, in the order the documentation gives them, then ours; and where each is in the answer.
@@ -63,6 +64,16 @@ const FIGURES: &[(&str, &str, Unit)] = &[
     ("memory resident", "/memory/resident_bytes", Unit::Bytes),
 ];
 
+/// The figures of each GPU.
+const GPU_FIGURES: &[(&str, &str, Unit)] = &[
+    ("name", "/name", Unit::Text),
+    ("status", "/status", Unit::Text),
+    ("blocks", "/blocks", Unit::Count),
+    ("hits", "/hits", Unit::Count),
+    ("memory used", "/used_bytes", Unit::Bytes),
+    ("memory budget", "/limit_bytes", Unit::Bytes),
+];
+
 /// Asks and prints.
 pub(super) async fn run(arguments: &ClientArguments) -> Result<(), Failure> {
     let token_file = arguments.token_file.as_deref();
@@ -85,11 +96,21 @@ pub(super) async fn run(arguments: &ClientArguments) -> Result<(), Failure> {
 }
 
 fn rows(body: &Value) -> Vec<Vec<String>> {
-    FIGURES
+    let mut rows = rows_of(body, "", FIGURES);
+    let gpus = body.get("gpus").and_then(Value::as_array);
+    for gpu in gpus.into_iter().flatten() {
+        let prefix = format!("GPU {} ", gpu.get("ordinal").unwrap_or(&Value::Null));
+        rows.extend(rows_of(gpu, &prefix, GPU_FIGURES));
+    }
+    rows
+}
+
+fn rows_of(body: &Value, prefix: &str, figures: &[(&str, &str, Unit)]) -> Vec<Vec<String>> {
+    figures
         .iter()
         .filter_map(|(label, key, unit)| {
             body.pointer(key)
-                .map(|value| vec![(*label).to_owned(), figure(value, *unit)])
+                .map(|value| vec![format!("{prefix}{label}"), figure(value, *unit)])
         })
         .collect()
 }
@@ -105,7 +126,9 @@ fn figure(value: &Value, unit: Unit) -> String {
         (Unit::PerSecond, _, Some(rate)) => format!("{rate:.1} /s"),
         // A figure that does not exist yet, such as a percentile before the first request.
         _ if value.is_null() => "-".to_owned(),
-        _ => value.to_string(),
+        _ => value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned),
     }
 }
 

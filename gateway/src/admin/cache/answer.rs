@@ -3,6 +3,7 @@
 //! The top-level names are those that the original system documents; the nested details are UltraKV's.
 
 use serde::Serialize;
+use ultrakv_actors::GpuShardReport;
 use ultrakv_cluster::{Check, PurgeReport};
 use ultrakv_gateway_inference::process::LatencyStats;
 use ultrakv_gateway_inference::service_actor::ServiceStats;
@@ -46,6 +47,9 @@ pub(super) struct StatsAnswer {
     cache: CacheAnswer,
     /// Memory in detail.
     memory: MemoryAnswer,
+    /// Each GPU shard.
+    #[schema(value_type = Vec<Object>)]
+    gpus: Vec<GpuShardReport>,
 }
 
 /// Inference statistics.
@@ -171,7 +175,7 @@ pub(super) struct Components {
     /// `healthy` or `unhealthy`.
     #[schema(example = "healthy")]
     cache: &'static str,
-    /// `absent`: the node caches in host memory.
+    /// `absent` without a GPU shard, `healthy`, or `unhealthy` if a GPU is lost or failed to start.
     #[schema(example = "absent")]
     gpu: &'static str,
     /// The disk tier: `none`, `loading`, `healthy`, or `unhealthy` if new blocks or entries are in memory only.
@@ -251,6 +255,7 @@ impl StatsAnswer {
             },
             cache: CacheAnswer::from(figures),
             memory: MemoryAnswer::from(figures),
+            gpus: figures.gpu.devices.clone(),
         }
     }
 }
@@ -316,7 +321,7 @@ impl From<&Figures> for HealthAnswer {
             status: word(figures.ready()),
             components: Components {
                 cache: word(figures.shards.is_some()),
-                gpu: "absent",
+                gpu: figures.gpu.status,
                 persistence: figures.persistence,
             },
             metrics: HealthMetrics {

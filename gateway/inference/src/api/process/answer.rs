@@ -27,7 +27,7 @@ pub(crate) struct ProcessAnswer {
     processing_time: f64,
     /// The request's `session_id`, or null.
     session_id: Option<String>,
-    /// Whether a GPU was used for this request.
+    /// Whether this node computed the response on a GPU. Where the prefix was cached does not count.
     gpu_used: bool,
     /// Always null; failures are returned as problems.
     error: Option<String>,
