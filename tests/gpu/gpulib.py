@@ -1,0 +1,116 @@
+"""What the tests and scripts for GPUs share: nodes with their own test GPUs, and an engine's pages. Use it under tests/gpu/run."""
+
+import contextlib
+import ctypes
+import json
+import os
+import pathlib
+import tempfile
+from unittest import mock
+
+import clientlib
+import disklib
+import lib
+from ultrakv import Client, GpuTensor
+
+IS_SIMULATED = os.environ.get("ULTRAKV_GPU_DRIVER") != "real"
+
+
+class Node(lib.Node):
+    """A node whose test GPUs can be made to fail."""
+
+    def __init__(self, *arguments, gpus=2, faults=(), **options):
+        self._control, self._gpus = tempfile.TemporaryDirectory(prefix="ultrakv-gpu-"), gpus
+        for fault in faults:
+            self.inject(fault)
+        super().__init__(*arguments, **options)
+
+    def start(self):
+        with mock.patch.dict(os.environ, ULTRAKV_TEST_GPUS=str(self._gpus), ULTRAKV_TEST_GPU_CONTROL=self._control.name):
+            super().start()
+
+    def inject(self, fault):
+        path = pathlib.Path(self._control.name, fault)
+        path.touch()
+        return path
+
+    @contextlib.contextmanager
+    def stalled(self):
+        """Copies on GPU 0 do not end."""
+        path = self.inject("stall-0")
+        try:
+            yield
+        finally:
+            path.unlink()
+
+    def report(self):
+        return disklib.status(self)["gpu"]
+
+    def total(self, figure):
+        return sum(device[figure] for device in self.report()["devices"])
+
+    def api(self, name):
+        return json.loads(self.get(f"/api/v1/kv-cache/{name}")[1])
+
+    def metrics(self):
+        lines = self.get("/metrics", "admin")[1].decode().splitlines()
+        return {name: float(value) for name, value in (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))}
+
+    def client(self, **options):
+        return Client(clientlib.url(self), timeout=120, response_timeout=60, **options)
+
+
+def start(binary, gpus=2, faults=(), **cache):
+    return Node(binary, json.dumps({"cache": {"strategy": "lru", **cache}}), gpus=gpus, faults=faults)
+
+
+def cuda(function, *arguments):
+    assert getattr(ctypes.CDLL("libcuda.so.1"), function)(*arguments) == 0, function
+
+
+def use_gpu():
+    """Makes GPU 0 current on this thread."""
+    context = ctypes.c_void_p()
+    cuda("cuInit", 0)
+    cuda("cuDevicePrimaryCtxRetain", ctypes.byref(context), 0)
+    cuda("cuCtxSetCurrent", context)
+
+
+class Memory:
+    """An engine's pages on GPU 0: two interleaved layers in one allocation, and a third in another."""
+
+    PAGES, PAGE_BYTES, BLOCK_BYTES = 16, 8192, 24576
+
+    def __init__(self):
+        use_gpu()
+        first, second, size = ctypes.c_uint64(), ctypes.c_uint64(), self.PAGE_BYTES
+        for address in (first, second):
+            cuda("cuMemAlloc_v2", ctypes.byref(address), ctypes.c_size_t(2 << 20))
+        layers = [(first.value + 512, size, 2 * size), (first.value + 512 + size, size, 2 * size), (second.value, size, size)]
+        self.tensors = [GpuTensor(*layer) for layer in sorted(layers)]
+        for page in range(self.PAGES):
+            self.write(page, bytes(self.BLOCK_BYTES))
+
+    def _addresses(self, page):
+        return [ctypes.c_uint64(tensor.address + page * tensor.page_stride) for tensor in self.tensors]
+
+    def write(self, page, block):
+        for address, part in zip(self._addresses(page), clientlib.split(block, self.PAGE_BYTES), strict=True):
+            cuda("cuMemcpyHtoD_v2", address, bytes(part), ctypes.c_size_t(self.PAGE_BYTES))
+        cuda("cuCtxSynchronize")
+
+    def read(self, page):
+        parts = [ctypes.create_string_buffer(self.PAGE_BYTES) for _ in self.tensors]
+        for address, part in zip(self._addresses(page), parts, strict=True):
+            cuda("cuMemcpyDtoH_v2", part, address, ctypes.c_size_t(self.PAGE_BYTES))
+        return b"".join(part.raw for part in parts)
+
+    def fill(self, keys):
+        """Writes a block for each key, from page 0 on, and returns the blocks."""
+        blocks = [clientlib.payload(key, self.BLOCK_BYTES) for key in keys]
+        for page, block in enumerate(blocks):
+            self.write(page, block)
+        return blocks
+
+    def export(self, client):
+        return client.gpu_pages(0, self.tensors, self.PAGES)
