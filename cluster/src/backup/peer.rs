@@ -122,8 +122,7 @@ async fn list(
         })
     });
     // The disk comes last, so a block that is demoted meanwhile is still listed.
-    let parts = node.cache.shards() + usize::from(node.cache.disk().is_some());
-    let next_part = (shard + 1 < parts).then_some((shard + 1, 0));
+    let next_part = node.cache.next_part(shard, true).map(|part| (part, 0));
     let listing = Listing {
         blocks: blocks.collect(),
         next: page.next.map(|from| (shard, from)).or(next_part),
