@@ -93,7 +93,7 @@ impl Region {
 
     fn discard_logged(&self, pages: Range<u32>) {
         if let Err(error) = self.discard_unchecked(pages) {
-            tracing::warn!(%error, "pages of a retired arena keep their room until it is dropped");
+            tracing::warn!(%error, "failed to release the pages of a retired arena");
         }
     }
 

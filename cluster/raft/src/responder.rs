@@ -38,7 +38,7 @@ fn on_disk(error: &std::io::Error) -> Refused {
     refuse(
         "raft_snapshot_disk",
         &format!("the snapshot cannot be kept: {error}"),
-        "look for room and errors on that node's disk",
+        "check that node's disk for free space and errors",
     )
 }
 

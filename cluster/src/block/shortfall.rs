@@ -38,9 +38,9 @@ impl Lacks {
         let lacks = [
             (
                 self.room,
-                "no room elsewhere: all is leased, pinned or kept",
+                "other nodes are full of leased or pinned data",
             ),
-            (self.pin_room, "no room for more hard pins elsewhere"),
+            (self.pin_room, "other nodes are at their pin limit"),
             (self.quota, "a service has used up its quota elsewhere"),
         ];
         let said = lacks.into_iter().filter(|(count, _)| *count > 0);
@@ -60,7 +60,7 @@ mod tests {
         assert_eq!(lacks.reason(), "");
         lacks.note(Code::PinQuota);
         lacks.note(Code::PinQuota);
-        assert_eq!(lacks.reason(), "no room for more hard pins elsewhere");
+        assert_eq!(lacks.reason(), "other nodes are at their pin limit");
         lacks.note(Code::NoRoom);
         lacks.note(Code::Quota);
         let mut all = lacks;

@@ -303,7 +303,7 @@ impl Caller for BulkLane {
         _first: Parcel,
         _deadline: Deadline,
     ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>> {
-        let reason = "the bulk lane carries requests only".to_owned();
+        let reason = "the bulk transport carries only requests".to_owned();
         std::future::ready(Err(PeerError::Unreachable { peer, reason })).boxed()
     }
 }

@@ -151,11 +151,11 @@ impl Steward {
         if job.state == JobState::Cancelling {
             return match halt(view) {
                 Some(_) if self.is_planning => {
-                    JobStatus::running(job, "stops where the slots are", total - unsettled, total)
+                    JobStatus::running(job, "cancelling; slots stay where they are", total - unsettled, total)
                 }
                 Some(_) => JobStatus::over(JobState::Cancelled, STAYS, job),
                 None => {
-                    JobStatus::over(JobState::Cancelled, "cancelled; slots move for others", job)
+                    JobStatus::over(JobState::Cancelled, "cancelled; another job is moving slots", job)
                 }
             };
         }
@@ -175,7 +175,7 @@ impl Steward {
         if commands.len() > before {
             return JobStatus::running(
                 job,
-                "members that were emptied take slots again",
+                "emptied members are receiving slots again",
                 job.done,
                 total,
             );
@@ -253,10 +253,10 @@ fn join(view: &View, job: &Job, counts: SlotCounts) -> JobStatus {
     let total = counts.target_owned + counts.target_following;
     let done = total.saturating_sub(counts.arriving);
     if job.state == JobState::Cancelling {
-        return JobStatus::over(JobState::Cancelled, "cancelled; its slots go back", job);
+        return JobStatus::over(JobState::Cancelled, "cancelled; its slots are moving back", job);
     }
     let Some(record) = job.kind.node().and_then(|node| view.members().get(node)) else {
-        return JobStatus::over(JobState::Failed, "the node is no member any more", job);
+        return JobStatus::over(JobState::Failed, "the node is no longer a member", job);
     };
     match record.state {
         MemberState::Left => JobStatus::over(JobState::Failed, "the node left", job),
@@ -267,7 +267,7 @@ fn join(view: &View, job: &Job, counts: SlotCounts) -> JobStatus {
             done: total,
             total,
         },
-        _ if total == 0 => JobStatus::running(job, "waits for the plan", done, total),
+        _ if total == 0 => JobStatus::running(job, "waiting for the slot plan", done, total),
         _ => JobStatus::running(job, "slots are moving", done, total),
     }
 }
@@ -280,7 +280,7 @@ fn drain(
     commands: &mut Vec<Command>,
 ) -> JobStatus {
     let Some(record) = view.members().get(node) else {
-        return JobStatus::over(JobState::Failed, "the node is no member any more", job);
+        return JobStatus::over(JobState::Failed, "the node is no longer a member", job);
     };
     let life = Incarnation {
         node,
@@ -290,7 +290,7 @@ fn drain(
     if job.state == JobState::Cancelling {
         if record.state == MemberState::Draining {
             go(MemberState::Draining, MemberState::Up);
-            return JobStatus::running(job, "the node takes slots again", job.done, job.total);
+            return JobStatus::running(job, "the node is receiving slots again", job.done, job.total);
         }
         return JobStatus::over(JobState::Cancelled, "cancelled", job);
     }
@@ -323,7 +323,7 @@ fn drain(
         ),
         MemberState::Down => JobStatus::running(
             job,
-            "the node is down and alone has some slots",
+            "the node is down and has the only copy of some slots",
             done,
             total,
         ),

@@ -154,7 +154,7 @@ async fn admit(
     let Ok(_place) = place else {
         let words = refused(
             "lane_connections_full",
-            "no room for another connection",
+            "too many connections",
             hint,
         );
         return dismiss(&shared, channel, request, &words).await;
@@ -225,7 +225,7 @@ async fn meet(
     let wrong = if shown.is_some_and(|shown| shown != node) {
         Some("the hello names another node than the certificate")
     } else if node == shared.me() {
-        Some("a node needs no lane to itself")
+        Some("a node cannot connect to itself")
     } else if hello.kind != Kind::Hello {
         Some("the first frame is no hello")
     } else {

@@ -10,7 +10,7 @@ pub(super) const WRONG_NODE: VarInt = VarInt::from_u32(1);
 pub(super) const NO_FRAME: VarInt = VarInt::from_u32(2);
 /// The peer has newer connections.
 pub(super) const SUPERSEDED: VarInt = VarInt::from_u32(3);
-/// There is no room for another connection.
+/// There is too many connections.
 pub(super) const TOO_MANY: VarInt = VarInt::from_u32(4);
 /// The dialled address is another node's.
 pub(super) const NOT_MEANT: VarInt = VarInt::from_u32(5);

@@ -369,7 +369,7 @@ async fn reach(
             return Err(reason);
         }
         if node == shared.me() {
-            connection.close(code::NOT_MEANT, b"a node needs no lane to itself");
+            connection.close(code::NOT_MEANT, b"a node cannot connect to itself");
             return Err("that is this node itself".to_owned());
         }
         let hello = greet(shared, &connection, node).await;

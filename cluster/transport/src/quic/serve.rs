@@ -151,7 +151,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
         }
     };
     if node == shared.me() {
-        connection.close(code::NOT_MEANT, b"a node needs no lane to itself");
+        connection.close(code::NOT_MEANT, b"a node cannot connect to itself");
         return refuse(
             "lane_self",
             "the peer presented this node's own certificate",
@@ -159,7 +159,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
     }
     let places = Arc::clone(&shared.inbound.connections);
     let Ok(_place) = places.try_acquire_owned() else {
-        connection.close(code::TOO_MANY, b"no room for another connection");
+        connection.close(code::TOO_MANY, b"too many connections");
         return refuse("lane_connections_full", "the connection limit is reached");
     };
     drop(handshake);

@@ -460,7 +460,7 @@ async fn noise_and_half_handshakes_take_no_room_from_others() {
         .await
         .unwrap_err();
     assert!(
-        error.to_string().contains("no room for another connection"),
+        error.to_string().contains("too many connections"),
         "{error}"
     );
     // Those that fell silent are thrown out in their time.
