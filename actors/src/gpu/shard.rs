@@ -95,6 +95,15 @@ impl GpuShard {
         }
     }
 
+    /// Runs `action` if the block is still here. A deletion waits until it has run.
+    pub(crate) fn if_present(&self, key: &BlockKey, action: impl FnOnce()) {
+        let index = self.index.lock();
+        if index.get(key).is_some() {
+            action();
+        }
+        drop(index);
+    }
+
     /// The next block to evict, unless one of `bytes` fits.
     pub(crate) fn victim(&self, bytes: u64) -> Option<GpuBlock> {
         let budget = self.budget();

@@ -189,7 +189,7 @@ impl CacheHandle {
                 next = page.next;
             }
         }
-        self.persist_gpus(disk, deadline).await?;
-        disk.flush(true, deadline).await
+        let from_gpus = self.persist_gpus(disk, deadline).await;
+        disk.flush(true, deadline).await.and(from_gpus)
     }
 }

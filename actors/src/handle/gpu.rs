@@ -228,10 +228,12 @@ impl CacheHandle {
                 let (mut blocks, after) = shard.page(from, PERSIST_BLOCKS);
                 blocks.retain(|block| disk.find(&block.address.key).is_none());
                 for block in blocks {
-                    let left = shard.clock.remaining(deadline);
+                    // A GPU that stalls leaves half of the time to the final sync.
+                    let left = shard.clock.remaining(deadline) / 2;
                     let read = tokio::time::timeout(left, self.inner.gpus.read(&block)).await;
                     if let Some(lease) = read.map_err(|_| RequestError::Deadline)? {
-                        disk.demote(&block.listed(shard.clock.now()), lease);
+                        let listed = block.listed(shard.clock.now());
+                        shard.if_present(&listed.key, || disk.demote(&listed, lease));
                     }
                 }
                 disk.flush(false, deadline).await?;
