@@ -9,6 +9,7 @@ mod gpu;
 mod names;
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
+use ultrakv_actors::GpuReport;
 use ultrakv_gateway_inference::stats::Figures;
 
 pub(crate) use self::exposition::{Exposition, TEXT_FORMAT};
@@ -126,12 +127,17 @@ fn describe_tasks() {
 }
 
 /// Everything in Prometheus' text format. `recorded` is what the recorder has of its own.
-pub(crate) fn render(recorded: &str, figures: &Figures, certificates: &Certificates) -> String {
+pub(crate) fn render(
+    recorded: &str,
+    figures: &Figures,
+    gpus: &GpuReport,
+    certificates: &Certificates,
+) -> String {
     let mut exposition = Exposition::over(recorded);
     names::ours(&mut exposition, figures);
     names::expiries(&mut exposition, &certificates.expiries());
     names::documented(&mut exposition, figures);
-    gpu::devices(&mut exposition, &figures.gpu.devices);
+    gpu::devices(&mut exposition, &gpus.devices);
     exposition.finish()
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Stopwatch;
-use ultrakv_actors::{ActorInfo, ActorState, Disk, DiskReport, DiskStatus, GpuReport, ShardReport};
+use ultrakv_actors::{ActorInfo, ActorState, Disk, DiskReport, DiskStatus, ShardReport};
 use ultrakv_cache::ShardStats;
 use ultrakv_cluster::{Check, ClusterHandle};
 use ultrakv_config::Settings;
@@ -59,8 +59,6 @@ pub struct Figures {
     pub disk: Option<DiskReport>,
     /// Its state in a word: `none`, `loading`, `healthy` or `unhealthy`.
     pub persistence: &'static str,
-    /// The GPU shards.
-    pub gpu: GpuReport,
     /// The budget of the node.
     pub bytes_max: u64,
     /// The budget in tokens, when there is one.
@@ -156,7 +154,6 @@ impl Figures {
                 _ => "unhealthy",
             },
             disk,
-            gpu: sources.cluster.cache().gpu_report(),
             bytes_max: sources.settings.cache.bytes_max,
             tokens_max: sources.settings.cache.tokens_max,
             checks,

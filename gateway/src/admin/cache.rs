@@ -56,7 +56,8 @@ async fn stats(
     }
     let service = state.processor.services().stats(&caller.service).await;
     let settings = SettingsAnswer::of(&state, &caller.service);
-    Ok(Json(StatsAnswer::new(&figures, service, settings)))
+    let gpus = state.cluster.cache().gpu_report().devices;
+    Ok(Json(StatsAnswer::new(&figures, gpus, service, settings)))
 }
 
 /// Clears the caller's cache.
@@ -96,7 +97,8 @@ async fn clear(
 )]
 async fn cache_health(State(state): State<AppState>) -> (StatusCode, Json<HealthAnswer>) {
     let figures = Figures::gather(&state.stats).await;
-    (status(&figures), Json(HealthAnswer::from(&figures)))
+    let gpu = state.cluster.cache().gpu_report().status;
+    (status(&figures), Json(HealthAnswer::new(&figures, gpu)))
 }
 
 /// Returns a one-word health status, for load balancers.

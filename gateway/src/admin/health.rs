@@ -210,7 +210,8 @@ async fn health(State(state): State<AppState>) -> (StatusCode, Json<Word>) {
     responses((status = 200, description = "Metrics in the Prometheus text format.", content_type = "text/plain", body = String)))]
 async fn metrics(State(state): State<AppState>, _caller: Caller) -> impl IntoResponse {
     let figures = Figures::gather(&state.stats).await;
-    let text = telemetry::render(&state.recorded.render(), &figures, &state.certificates);
+    let (recorded, gpus) = (state.recorded.render(), state.cluster.cache().gpu_report());
+    let text = telemetry::render(&recorded, &figures, &gpus, &state.certificates);
     ([(header::CONTENT_TYPE, telemetry::TEXT_FORMAT)], text)
 }
 
@@ -252,7 +253,7 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusAn
         used_bytes: figures.cache().usage.bytes,
         limit_bytes: figures.bytes_max,
         disk: figures.disk,
-        gpu: figures.gpu,
+        gpu: state.cluster.cache().gpu_report(),
         uptime_seconds: figures.uptime_seconds,
         draining: figures.draining,
         warnings: warnings(&state).len(),

@@ -221,6 +221,7 @@ pub(crate) const fn word(healthy: bool) -> &'static str {
 impl StatsAnswer {
     pub(super) fn new(
         figures: &Figures,
+        gpus: Vec<GpuShardReport>,
         service: Option<ServiceStats>,
         settings: SettingsAnswer,
     ) -> Self {
@@ -255,7 +256,7 @@ impl StatsAnswer {
             },
             cache: CacheAnswer::from(figures),
             memory: MemoryAnswer::from(figures),
-            gpus: figures.gpu.devices.clone(),
+            gpus,
         }
     }
 }
@@ -313,15 +314,15 @@ impl From<&Figures> for MemoryAnswer {
     }
 }
 
-impl From<&Figures> for HealthAnswer {
-    fn from(figures: &Figures) -> Self {
+impl HealthAnswer {
+    pub(super) fn new(figures: &Figures, gpu: &'static str) -> Self {
         let cache = figures.cache();
         let checks = figures.checks.iter().map(CheckAnswer::from).collect();
         Self {
             status: word(figures.ready()),
             components: Components {
                 cache: word(figures.shards.is_some()),
-                gpu: figures.gpu.status,
+                gpu,
                 persistence: figures.persistence,
             },
             metrics: HealthMetrics {
