@@ -3,8 +3,10 @@
 import itertools
 import json
 
+import disklib
 import gpulib
 import pytest
+from backuplib import backup
 from clientlib import MIB, chain, wait_until
 from disklib import BLOCK_BYTES, Api, content
 
@@ -76,6 +78,26 @@ def test_deleted_purged_and_expired_blocks_leave_the_gpu(small):
     wait_until(lambda: small.total("blocks") == 0, "the purge")
     promoted(small, 1, "&ttl_ms=2000")
     wait_until(lambda: small.total("blocks") == 0, "the expiry")
+
+
+def test_a_backup_includes_blocks_that_only_a_gpu_holds(binary, small, tmp_path):
+    names, path = only_on_gpus(small, 4), tmp_path / "gpu.ukvb"
+    backup(binary, "create", path, node=small)
+    with gpulib.start(binary, device="cpu") as target:
+        backup(binary, "restore", path, node=target)
+        assert are_intact(target, names)
+
+
+def test_a_clean_stop_writes_blocks_that_only_a_gpu_holds_to_disk(binary, tmp_path):
+    disk_blocks = 128
+    settings = disklib.settings(HOST_BLOCKS * BLOCK_BYTES, disk_blocks * BLOCK_BYTES, tmp_path / "disk")
+    settings["cache"] |= {"strategy": "lru", "device": "cuda:0"}
+    with gpulib.Node(binary, json.dumps(settings)) as node:
+        names = promoted(disklib.loaded(node), 4)
+        # These push them out of the host, and then off the disk.
+        stored(node, 2 * HOST_BLOCKS + disk_blocks)
+        disklib.restart(node)
+        assert are_intact(node, names)
 
 
 @pytest.mark.simulated
