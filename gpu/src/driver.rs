@@ -228,6 +228,15 @@ impl Context {
         Ok(())
     }
 
+    /// Whether queued work may still run. A stream that reports an error runs nothing more.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.streams.iter().any(|stream| {
+            // SAFETY: the stream lives as long as `self`.
+            let status = unsafe { cuStreamQuery(*stream) };
+            status == CUresult::CUDA_ERROR_NOT_READY
+        })
+    }
+
     pub(crate) fn free_bytes(&self) -> Result<u64, Failure> {
         let (mut free, mut total) = (0, 0);
         // SAFETY: the pointers are to locals.

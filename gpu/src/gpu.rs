@@ -125,6 +125,28 @@ impl Gpu {
         }
     }
 
+    /// If the GPU is lost, waits until the copies that it had queued can no longer write. That has no limit while it is stalled.
+    pub async fn settled(&self) {
+        let mut changes = self.shared().is_settled.subscribe();
+        while self.loss().is_some() && !self.is_settled() {
+            // Cannot fail: `self` holds the sender.
+            changes.changed().await.ok();
+        }
+    }
+
+    fn is_settled(&self) -> bool {
+        *self.shared().is_settled.borrow()
+    }
+
+    /// Waits until the imports that have been dropped are unmapped.
+    ///
+    /// # Errors
+    /// [`GpuError::Lost`].
+    pub async fn unmapped(&self) -> Result<(), GpuError> {
+        // The thread runs calls in order.
+        self.call(|_, _| Ok(())).await
+    }
+
     /// Takes `len` bytes from the pool. Fragmentation never makes it fail.
     ///
     /// # Errors

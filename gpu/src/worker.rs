@@ -18,6 +18,8 @@ const POLL_MIN: Duration = Duration::from_micros(20);
 const POLL_MAX: Duration = Duration::from_millis(1);
 /// How often the GPU's health and free memory are read.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the streams of a lost GPU are polled until they have stopped.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The kinds of work that make progress independently.
 #[derive(Clone, Copy)]
@@ -42,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) info: GpuInfo,
     pub(crate) pool: Mutex<Pool>,
     pub(crate) loss: watch::Sender<Option<GpuError>>,
+    /// Set after a loss, once no queued work can run any more.
+    pub(crate) is_settled: watch::Sender<bool>,
     pub(crate) is_pinned: AtomicBool,
     pub(crate) free_bytes: AtomicU64,
     progress: [AtomicU64; 4],
@@ -53,6 +57,7 @@ impl Shared {
             info,
             pool: Mutex::new(Pool::new(budget)),
             loss: watch::Sender::new(None),
+            is_settled: watch::Sender::new(false),
             is_pinned: AtomicBool::new(false),
             free_bytes: AtomicU64::new(0),
             progress: Default::default(),
@@ -100,8 +105,25 @@ pub(crate) fn run(
         shared.lose(failure.to_string());
     }
     if shared.loss.borrow().is_some() {
-        // Queued copies may still touch the staging memory, and a driver call may hang.
-        std::mem::forget(worker.context);
+        // Their jobs hold handles, which keep the channel connected.
+        drop(worker.lanes);
+        settle(shared, worker.context, commands);
+    }
+}
+
+/// Waits for the copies that a lost GPU has queued: they cannot be cancelled, and a stalled GPU may still run them.
+fn settle(shared: &Shared, context: Context, commands: &Receiver<Command>) {
+    while context.is_busy() {
+        let received = commands.recv_timeout(SETTLE_INTERVAL);
+        if matches!(received, Err(RecvTimeoutError::Disconnected)) {
+            // The copies may still touch the staging memory.
+            return std::mem::forget(context);
+        }
+    }
+    shared.is_settled.send_replace(true);
+    // Dropping a healthy context unmaps the engines' memory. In a failed one, a driver call may hang.
+    if context.probe().is_err() {
+        std::mem::forget(context);
     }
 }
 

@@ -145,7 +145,11 @@ impl Device {
     }
 
     pub(crate) fn query_stream(&mut self, stream: usize) -> Result {
-        require(self.stream(stream)?.is_empty(), Status::NOT_READY)
+        let is_done = self.stream(stream)?.is_empty();
+        if !is_done && !self.injects("stall") {
+            self.run_next(stream)?;
+        }
+        require(is_done, Status::NOT_READY)
     }
 
     pub(crate) fn query_event(&mut self, event: usize) -> Result {

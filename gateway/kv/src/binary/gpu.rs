@@ -85,6 +85,13 @@ impl GpuRegion {
         Ok(region)
     }
 
+    /// Returns once the allocations are unmapped, so that the client can free them.
+    pub(super) async fn close(self: Arc<Self>) -> Result<(), Problem> {
+        let gpu = self.gpu.clone();
+        drop(self);
+        gpu.unmapped().await.map_err(failed)
+    }
+
     pub(super) fn uuid(&self) -> Uuid {
         self.gpu.info().uuid
     }
@@ -146,6 +153,9 @@ impl GpuRegion {
         let mut loaded = 0;
         while !items.is_empty() {
             self.check_client()?;
+            if let Some(loss) = self.gpu.loss() {
+                return Err(failed(loss));
+            }
             let length = window_length(items, window_bytes);
             let (window, wanted);
             ((window, items), (wanted, addresses)) =
@@ -184,6 +194,18 @@ struct Fill {
 impl Fill {
     /// Returns which pages it filled. No copy is in progress then, even after an error.
     async fn run(self, wanted: Vec<BlockAddress>, pages: Vec<Place>) -> Result<Vec<bool>, Problem> {
+        let filled = self.copy_all(wanted, pages).await;
+        if filled.is_err() {
+            self.region.gpu.settled().await;
+        }
+        filled
+    }
+
+    async fn copy_all(
+        &self,
+        wanted: Vec<BlockAddress>,
+        pages: Vec<Place>,
+    ) -> Result<Vec<bool>, Problem> {
         let (cache, domain) = (self.cluster.cache(), &self.domain);
         let resident = cache
             .lend_resident(domain, &wanted, true, self.deadline)

@@ -144,8 +144,8 @@ impl Session {
         let is_on_gpu = self.gpu_region(number).is_some();
         if kind == Kind::Unregister {
             self.regions.unregister(number);
-            if is_on_gpu {
-                self.gpu_region = None;
+            if let Some(region) = self.gpu_region.take_if(|_| is_on_gpu) {
+                region.close().await?;
             }
             return Ok(());
         }

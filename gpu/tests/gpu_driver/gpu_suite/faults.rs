@@ -76,7 +76,7 @@ fn the_loss_of_an_idle_gpu_is_noticed() {
 }
 
 #[test]
-fn a_stalled_gpu_is_lost() {
+fn a_stalled_gpu_is_lost_and_settles_when_it_resumes() {
     run(Driver::Test, async || {
         let gpu = open(MIB).await;
         let place = filled(&gpu, &noise(1, 9)).await;
@@ -85,5 +85,7 @@ fn a_stalled_gpu_is_lost() {
         let loss = GpuError::Lost("no progress for 30ms".into());
         assert_eq!(gpu.download(place).await, Err(loss.clone()));
         assert_eq!(gpu.loss(), Some(loss));
+        fs::remove_file(control("stall-0")).unwrap();
+        gpu.settled().await;
     });
 }
