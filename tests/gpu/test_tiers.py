@@ -155,3 +155,15 @@ def test_out_of_memory_shrinks_the_budget_and_loses_nothing(binary):
         for key in reversed(keys):
             assert cache.load([key], [buffer]) == 1
             assert bytes(buffer) == key * (len(buffer) // len(key))
+
+
+def test_gpu_used_is_true_for_a_prefix_that_a_gpu_keeps(binary):
+    def gpu_used(ending):
+        status, answer = node.post("/api/v1/kv-cache/process", {"text": "word " * 40 + ending, "max_length": 1})
+        assert status == 200, answer
+        return answer["gpu_used"]
+
+    with gpulib.start(binary) as node:
+        assert not gpu_used("one")
+        wait_until(lambda: gpu_used(str(next(numbers))), "a prefix hit")
+        wait_until(lambda: node.total("promoted"), "the promotion")

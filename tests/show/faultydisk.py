@@ -37,13 +37,14 @@ class FaultyDisk:
         os.close(folder)
 
     def segment_files(self) -> list[pathlib.Path]:
-        return sorted(path for path in self.cache.glob("0*") if path.stat().st_size)
+        return sorted(self.cache.glob("0*"))
 
     def flip(self) -> None:
         """One flipped bit in each of ten segment files."""
         files = self.segment_files()
         for path in random.sample(files, min(10, len(files))):
-            with contextlib.suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
+            # The node may have removed the file, or only just created it.
+            with contextlib.suppress(FileNotFoundError, ValueError), path.open("r+b", buffering=0) as file:
                 at = random.randrange(path.stat().st_size)
                 (byte,) = os.pread(file.fileno(), 1, at)
                 os.pwrite(file.fileno(), bytes([byte ^ 1 << random.randrange(8)]), at)

@@ -36,10 +36,7 @@ impl Lacks {
     #[must_use]
     pub fn reason(&self) -> String {
         let lacks = [
-            (
-                self.room,
-                "other nodes are full of leased or pinned data",
-            ),
+            (self.room, "other nodes are full of leased or pinned data"),
             (self.pin_room, "other nodes are at their pin limit"),
             (self.quota, "a service has used up its quota elsewhere"),
         ];

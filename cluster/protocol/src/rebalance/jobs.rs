@@ -150,13 +150,18 @@ impl Steward {
         let total = job.total.max(unsettled);
         if job.state == JobState::Cancelling {
             return match halt(view) {
-                Some(_) if self.is_planning => {
-                    JobStatus::running(job, "cancelling; slots stay where they are", total - unsettled, total)
-                }
+                Some(_) if self.is_planning => JobStatus::running(
+                    job,
+                    "cancelling; slots stay where they are",
+                    total - unsettled,
+                    total,
+                ),
                 Some(_) => JobStatus::over(JobState::Cancelled, STAYS, job),
-                None => {
-                    JobStatus::over(JobState::Cancelled, "cancelled; another job is moving slots", job)
-                }
+                None => JobStatus::over(
+                    JobState::Cancelled,
+                    "cancelled; another job is moving slots",
+                    job,
+                ),
             };
         }
         let emptied = view.members().present().filter(|(node, record)| {
@@ -253,7 +258,11 @@ fn join(view: &View, job: &Job, counts: SlotCounts) -> JobStatus {
     let total = counts.target_owned + counts.target_following;
     let done = total.saturating_sub(counts.arriving);
     if job.state == JobState::Cancelling {
-        return JobStatus::over(JobState::Cancelled, "cancelled; its slots are moving back", job);
+        return JobStatus::over(
+            JobState::Cancelled,
+            "cancelled; its slots are moving back",
+            job,
+        );
     }
     let Some(record) = job.kind.node().and_then(|node| view.members().get(node)) else {
         return JobStatus::over(JobState::Failed, "the node is no longer a member", job);
@@ -290,7 +299,12 @@ fn drain(
     if job.state == JobState::Cancelling {
         if record.state == MemberState::Draining {
             go(MemberState::Draining, MemberState::Up);
-            return JobStatus::running(job, "the node is receiving slots again", job.done, job.total);
+            return JobStatus::running(
+                job,
+                "the node is receiving slots again",
+                job.done,
+                job.total,
+            );
         }
         return JobStatus::over(JobState::Cancelled, "cancelled", job);
     }

@@ -152,11 +152,7 @@ async fn admit(
     drop(pass);
     let hint = "wait until other connections have ended";
     let Ok(_place) = place else {
-        let words = refused(
-            "lane_connections_full",
-            "too many connections",
-            hint,
-        );
+        let words = refused("lane_connections_full", "too many connections", hint);
         return dismiss(&shared, channel, request, &words).await;
     };
     if !shared.inbound.enter(node) {

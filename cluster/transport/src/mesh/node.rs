@@ -262,7 +262,9 @@ impl NodeEventSubscription for Events {
                 from = session.peer_addr,
                 "closing a mesh session from an unauthenticated peer"
             );
-            session.actor.stop(Some("no transport has authenticated it".to_owned()));
+            session
+                .actor
+                .stop(Some("no transport has authenticated it".to_owned()));
         }
     }
 

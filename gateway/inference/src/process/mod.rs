@@ -328,6 +328,14 @@ impl Processor {
         self.inner.model.card()
     }
 
+    /// Whether a request with this use of the cache involves a GPU of this node.
+    pub(crate) fn uses_gpu(&self, cache: CacheUse) -> bool {
+        let is_embedded = matches!(self.inner.model, Model::Own(_));
+        let is_cached =
+            cache == CacheUse::Prefix && is_embedded && self.inner.store.has_gpu_shard();
+        is_cached || self.model().gpu && cache != CacheUse::Response
+    }
+
     /// A short name for weights and numerics together; equal names answer equally.
     #[must_use]
     pub fn fingerprint(&self) -> String {

@@ -75,6 +75,11 @@ pub(crate) trait Store: Send + Sync + 'static {
         Box::pin(std::future::ready(()))
     }
 
+    /// Whether blocks that are read here are also kept on a GPU.
+    fn has_gpu_shard(&self) -> bool {
+        false
+    }
+
     /// So many tokens were computed, that many others before them, in so long. As [`Store::arriving`].
     fn computed(&self, _tokens: u32, _before: u32, _elapsed_us: u64) {}
 

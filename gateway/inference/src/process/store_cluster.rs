@@ -21,6 +21,12 @@ use crate::process::store::{
 const HINT_WITHIN: Duration = Duration::from_secs(2);
 
 impl Store for ClusterHandle {
+    fn has_gpu_shard(&self) -> bool {
+        let gpus = self.cache().gpus();
+        gpus.iter()
+            .any(|gpu| gpu.loss().is_none() && gpu.budget() > 0)
+    }
+
     fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError> {
         let domain = self.numbers_domain(service, salt);
         domain.map_err(|unknown| ProcessError::UnknownService {

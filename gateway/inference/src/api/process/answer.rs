@@ -4,8 +4,7 @@
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::backend::ModelCard;
-use crate::process::{CacheUse, ProcessOutcome, ms, seconds};
+use crate::process::{CacheUse, ProcessOutcome, Processor, ms, seconds};
 
 /// The response of `process`.
 #[derive(Debug, Clone, Serialize, ToSchema)]
@@ -27,7 +26,7 @@ pub(crate) struct ProcessAnswer {
     processing_time: f64,
     /// The request's `session_id`, or null.
     session_id: Option<String>,
-    /// Whether this node computed the response on a GPU. Where the prefix was cached does not count.
+    /// Whether a GPU of this node computed the response, or caches the prefixes of which it reused one.
     gpu_used: bool,
     /// Always null; failures are returned as problems.
     error: Option<String>,
@@ -80,7 +79,7 @@ pub(super) struct RequestIds {
 
 impl ProcessAnswer {
     /// Writes an outcome down.
-    pub(super) fn new(outcome: &ProcessOutcome, asked: &RequestIds, model: &ModelCard) -> Self {
+    pub(super) fn new(outcome: &ProcessOutcome, asked: &RequestIds, processor: &Processor) -> Self {
         let answer = &outcome.answer;
         let latency_ms = ms(outcome.latency_us);
         Self {
@@ -95,11 +94,11 @@ impl ProcessAnswer {
             latency: latency_ms,
             processing_time: seconds(outcome.latency_us),
             session_id: asked.session_id.clone(),
-            gpu_used: model.gpu && outcome.cache != CacheUse::Response,
+            gpu_used: processor.uses_gpu(outcome.cache),
             error: None,
             metadata: ProcessMetadata {
                 request_id: asked.request_id.clone(),
-                model: model.name.clone(),
+                model: processor.model().name.clone(),
                 prompt_tokens: answer.prompt_tokens,
                 completion_tokens: answer.completion_tokens,
                 reused_tokens: outcome.reused_tokens,

@@ -119,7 +119,7 @@ pub(crate) async fn process_batch(
                 let outcome = outcome.ok_or_else(|| Problem::internal("batch_unfinished"));
                 outcome.and_then(|outcome| {
                     let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
-                    Ok(ProcessAnswer::new(&outcome, &asked, processor.model()))
+                    Ok(ProcessAnswer::new(&outcome, &asked, &processor))
                 })
             }
         };

@@ -24,7 +24,6 @@ use crate::api::events::{EventWriter, ServerSentEvent, json_event};
 use crate::api::process::answer::{ProcessAnswer, RequestIds};
 use crate::api::process::request::{ProcessBody, RequestLimits, parse};
 use crate::api::request_head::{accepted, cache_control};
-use crate::backend::ModelCard;
 use crate::process::{ProcessEvent, ProcessLimits, Processor};
 
 /// What this door calls the prompt.
@@ -101,17 +100,14 @@ async fn process(
     };
     let stream = stream.map_err(|error| error.problem(PROMPT))?;
     if streams {
-        let writer = Writer {
-            asked,
-            model: processor.model().clone(),
-        };
+        let writer = Writer { asked, processor };
         return events::answer(stream, writer, &headers).await;
     }
     let outcome = stream
         .whole()
         .await
         .map_err(|error| error.problem(PROMPT))?;
-    let answer = ProcessAnswer::new(&outcome, &asked, processor.model());
+    let answer = ProcessAnswer::new(&outcome, &asked, &processor);
     let no_store = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
     Ok((no_store, axum::Json(answer)).into_response())
 }
@@ -127,7 +123,7 @@ fn limits(limits: ProcessLimits) -> RequestLimits {
 /// Writes the events of this door.
 struct Writer {
     asked: RequestIds,
-    model: ModelCard,
+    processor: Processor,
 }
 
 impl EventWriter for Writer {
@@ -139,7 +135,7 @@ impl EventWriter for Writer {
                 json_event(Event::default().event("token"), &TokenEvent { text })
             }
             ProcessEvent::Done(outcome) => {
-                let answer = ProcessAnswer::new(&outcome, &self.asked, &self.model);
+                let answer = ProcessAnswer::new(&outcome, &self.asked, &self.processor);
                 json_event(Event::default().event("done"), &answer)
             }
         }]
