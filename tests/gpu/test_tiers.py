@@ -44,11 +44,10 @@ def delete(node, name):
     assert json.loads(Api(node).block("DELETE", name)[1]) == {"removed": True}
 
 
-def start_promotion(node):
-    """Returns once the promotion of a new block holds that block on the host."""
+def start_promotion(node, has_started):
     (name,) = stored(node, 1)
     Api(node).read([name])
-    wait_until(lambda: node.api("stats")["cache"]["leases"], "the promotion to start")
+    wait_until(has_started, "the promotion to start")
     return name
 
 
@@ -102,15 +101,17 @@ def test_a_clean_stop_writes_blocks_that_only_a_gpu_holds_to_disk(binary, tmp_pa
 
 @pytest.mark.simulated
 def test_a_block_that_is_deleted_during_a_copy_does_not_come_back(small):
+    free_bytes = small.total("free_bytes")
     with small.stalled():
-        uploaded = start_promotion(small)
+        uploaded = start_promotion(small, lambda: small.total("free_bytes") < free_bytes)
         delete(small, uploaded)
     # Promotions take turns, so the stalled one has ended after these.
     promoted(small, 1)
     assert not Api(small).read([uploaded])
     demoted, *others = only_on_gpus(small, 4)
     with small.stalled():
-        start_promotion(small)
+        # It holds its block on the host while it waits for the demotion.
+        start_promotion(small, lambda: small.api("stats")["cache"]["leases"])
         delete(small, demoted)
     promoted(small, 1)
     assert not Api(small).read([demoted])
