@@ -5,59 +5,22 @@ from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import vllm
 from vllm.v1.kv_cache_interface import FullAttentionSpec
 
-from ..client import Client
+from .._options import EngineOptions
 from ..errors import RequestError
 
 
 @dataclass(frozen=True)
-class Options:
+class Options(EngineOptions):
     """The contents of ``kv_connector_extra_config``."""
 
-    url: str | list[str] = "http://127.0.0.1:7800"
-    token: str | None = None
-    token_file: str | None = None
-    service: str | None = None
-    transport: Literal["auto", "local", "tcp"] = "auto"
-    ca: str | None = None
-    salt: str | None = None
-    revision: str | None = None
-    timeout: float = 10.0
-    lookup_timeout: float = 1.0
     gpu_ipc: bool = True
-
-    @classmethod
-    def parse(cls, extra: dict[str, Any]) -> Options:
-        known = [option.name for option in fields(cls)]
-        if unknown := sorted(extra.keys() - known):
-            detail = f"unknown kv_connector_extra_config: {', '.join(unknown)}"
-            raise RequestError("option_invalid", detail, f"use {', '.join(known)}")
-        options = cls(**extra)
-        for seconds in (options.timeout, options.lookup_timeout):
-            if not isinstance(seconds, int | float) or not seconds > 0:
-                raise RequestError("option_invalid", "timeouts are positive numbers")
-        return options
-
-    def client(self) -> Client:
-        token = self.token
-        if self.token_file is not None:
-            token = Path(self.token_file).read_text().strip()
-        return Client(
-            self.url,
-            token,
-            self.transport,
-            service=self.service,
-            timeout=self.timeout,
-            # A lookup must have time left for a second node.
-            response_timeout=self.lookup_timeout / 2,
-            ca=self.ca,
-        )
 
 
 def layer_specs(config: Any, kv_cache_config: Any) -> dict[str, Any]:

@@ -1,0 +1,99 @@
+"""The HiCache backend, created by SGLang's own factory, on SGLang's own host pool. The device pool is on the CPU and unused."""
+
+import itertools
+
+import clientlib
+import pytest
+import torch
+from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, HiCacheStorageExtraInfo
+from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
+from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
+
+PAGE, PAGES, LAYERS, HEADS, HEAD_SIZE = 4, 16, 3, 2, 8
+BACKEND = {"backend_name": "ultrakv", "module_path": "ultrakv.sglang", "class_name": "UltraKVStorage"}
+numbers = itertools.count()
+
+
+def host_pool(layout):
+    k, v = (tuple(torch.zeros(PAGE * PAGES, HEADS, HEAD_SIZE, dtype=torch.bfloat16) for _ in range(LAYERS)) for _ in "kv")
+    k_pointers, v_pointers = (torch.tensor([layer.data_ptr() for layer in layers], dtype=torch.uint64) for layers in (k, v))
+    buffers = KVBuffers(k=k, v=v, k_data_ptrs=k_pointers, v_data_ptrs=v_pointers, layout=KVBufferLayout.NHD)
+    shape = {"page_size": PAGE, "head_num": HEADS, "head_dim": HEAD_SIZE, "v_head_dim": HEAD_SIZE}
+    info = MHABufferInfo(buffers=buffers, dtype=torch.bfloat16, device=torch.device("cpu"), **shape)
+    pool = MHATokenToKVPoolHost(info, 2, 0, PAGE, layout, False, device_capacity_tokens=PAGE * PAGES, start_layer=0, end_layer=LAYERS)
+    pool.kv_buffer.normal_()
+    return pool
+
+
+@pytest.fixture
+def start(node):
+    backends = []
+
+    def start(layout="page_first", tp_rank=0, **options):
+        extra = BACKEND | {"url": clientlib.url(node), "timeout": 60, "lookup_timeout": 60} | options
+        config = HiCacheStorageConfig(tp_rank, 2, 0, 1, 0, 1, False, False, layout == "page_first", "model", extra_config=extra)
+        pool = host_pool(layout)
+        backends.append(StorageBackendFactory.create_backend("dynamic", config, pool))
+        backends[-1].register_mem_pool_host(pool)
+        return backends[-1], pool
+
+    yield start
+    for backend in backends:
+        backend.close()
+
+
+def new_keys(count):
+    return [f"{next(numbers):064x}" for _ in range(count)]
+
+
+def indices(*pages):
+    return torch.cat([torch.arange(page * PAGE, (page + 1) * PAGE) for page in pages])
+
+
+def contents(pool, *pages):
+    return torch.stack([pool.get_data_page(page * PAGE) for page in pages])
+
+
+@pytest.mark.parametrize("layout", ["layer_first", "page_first", "page_first_direct"])
+@pytest.mark.parametrize("passes_prefix", [True, False])
+def test_pages_go_from_one_host_pool_to_another(start, monkeypatch, layout, passes_prefix):
+    (writer, source), (reader, target) = (start(layout, interface_v1=1) for _ in range(2))
+    monkeypatch.setattr("ultrakv.sglang._STAGING_BYTES", 2 * source.get_dummy_flat_data_page().nbytes)
+    keys, untouched = new_keys(6), contents(target, 3)
+
+    def after(count):
+        return HiCacheStorageExtraInfo(prefix_keys=keys[:count] if passes_prefix else None)
+
+    assert writer.batch_set_v1(keys[:2], indices(5, 1), after(0)) == [True] * 2
+    assert writer.batch_set_v1(keys[2:5], indices(7, 2, 9), after(2)) == [True] * 3
+    assert reader.batch_exists(keys, after(0)) == 5
+    assert reader.batch_exists(keys[1:], after(1)) == 4
+    assert reader.batch_get_v1(keys[1:], indices(8, 0, 6, 4, 3), after(1)) == [True] * 4 + [False]
+    assert torch.equal(contents(target, 8, 0, 6, 4), contents(source, 1, 7, 2, 9))
+    assert torch.equal(contents(target, 3), untouched)
+
+
+def test_the_older_interface_works_and_ranks_and_layouts_stay_apart(start):
+    (backend, pool), keys = start(), new_keys(3)
+    pages = contents(pool, 1, 2)
+    assert backend.batch_set(keys[:2], list(pages))
+    assert backend.batch_exists(keys, HiCacheStorageExtraInfo(prefix_keys=[])) == 2
+    *found, missing = backend.batch_get(keys, [pool.get_dummy_flat_data_page() for _ in keys])
+    assert torch.equal(torch.stack(found), pages) and missing is None
+    assert backend.set(keys[2], pages[0]) and torch.equal(backend.get(keys[2]), pages[0])
+    assert not start(tp_rank=1)[0].exists(keys[0])
+    assert not start("layer_first")[0].exists(keys[0])
+
+
+def test_a_dead_cache_is_a_miss(start, own_node):
+    (backend, _), keys = start(url=clientlib.url(own_node), interface_v1=1, timeout=2, lookup_timeout=2), new_keys(1)
+    assert backend.batch_set_v1(keys, indices(0)) == [True]
+    clientlib.kill(own_node)
+    assert backend.batch_exists(keys) == 0
+    assert backend.batch_get_v1(keys, indices(0)) == backend.batch_set_v1(keys, indices(0)) == [False]
+
+
+def test_a_misspelt_option_is_named(start):
+    with pytest.raises(ValueError, match="tokn"):
+        start(tokn="secret")
