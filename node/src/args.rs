@@ -2,6 +2,7 @@
 
 mod backup;
 mod cluster;
+mod import;
 mod lab;
 mod model;
 mod policy;
@@ -21,6 +22,7 @@ pub(crate) use cluster::{
     AdminArguments, ClusterCommand, JobArguments, JobOptions, NodeCommand, NodeDrainArguments,
     NodeJoinArguments, RebalanceArguments, Throttle,
 };
+pub(crate) use import::ImportArguments;
 pub(crate) use lab::LabCommand;
 pub(crate) use model::{ModelCommand, ModelPullArguments};
 pub(crate) use policy::{BudgetArguments, ExplainArguments, PolicyArguments, StrategyArguments};
@@ -111,6 +113,8 @@ pub(crate) enum Command {
     /// Create, list, verify, restore and prune backups.
     #[command(subcommand)]
     Backup(BackupCommand),
+    /// Copy the string keys of a running Redis or Valkey into entries, with their TTLs.
+    Import(ImportArguments),
     /// Download models from the Hugging Face hub.
     #[command(subcommand)]
     Model(ModelCommand),

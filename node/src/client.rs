@@ -107,6 +107,25 @@ impl NodeClient {
         self.answer(response, url).await
     }
 
+    /// Puts bytes, with these headers; answers are as those of [`Self::get`].
+    pub(crate) async fn put_bytes(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Vec<u8>,
+    ) -> Result<Answer, Failure> {
+        let url = format!("{}{path}", self.base);
+        let mut request = self.http.put(&url).timeout(self.timeout).body(body);
+        if let Some(token) = &self.token {
+            request = request.bearer_auth(token);
+        }
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let response = self.send(request, &url).await?;
+        self.answer(response, url).await
+    }
+
     /// Requests an archive, and returns the response whose body it is.
     pub(crate) async fn download(
         &self,
@@ -237,7 +256,7 @@ impl Answer {
     }
 
     /// The failure that an unsuccessful answer stands for.
-    fn refusal(self) -> Failure {
+    pub(crate) fn refusal(self) -> Failure {
         let Self { status, body, .. } = self;
         let how = match status {
             StatusCode::BAD_REQUEST => Status::Usage,

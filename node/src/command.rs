@@ -6,6 +6,7 @@ mod cluster;
 mod config;
 mod demo;
 mod health;
+mod import;
 mod lab;
 mod model;
 mod node;
@@ -41,6 +42,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Budget(arguments) => block_on(tune::budget(arguments)),
         Command::Strategy(arguments) => block_on(tune::strategy(arguments)),
         Command::Backup(command) => block_on(backup::run(command)),
+        Command::Import(arguments) => block_on(import::run(arguments)),
         Command::Model(command) => block_on(model::run(command)),
         Command::Lab(command) => lab::run(command),
     }

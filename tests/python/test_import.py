@@ -1,0 +1,51 @@
+"""`ultrakv import` from a real Redis server."""
+
+import json
+import os
+import subprocess
+from urllib.parse import quote
+
+import clientlib
+import pytest
+import redis
+from disklib import Api
+
+
+@pytest.fixture
+def source():
+    with clientlib.valkey("redis-server") as (_, port), redis.Redis(port=port, db=2, protocol=2) as client:
+        client.config_set("requirepass", "s3cret")
+        yield client, f"redis://:s3cret@127.0.0.1:{port}/2"
+
+
+def run(binary, node, url, *flags):
+    command = [binary, "import", "--url", clientlib.url(node), "--timeout", "60s", "-o", "json", *flags]
+    return subprocess.run(command, env=os.environ | {"REDIS_URL": url}, capture_output=True, text=True)
+
+
+def test_strings_are_copied_with_their_ttls_and_the_rest_is_listed(binary, own_node, source):
+    (client, url), api = source, Api(own_node)
+    values = {f"key:{number}": os.urandom(number) for number in range(100)} | {"a/b?c=%41\n ñ": b"odd"}
+    client.mset(values | {"present": "old", b"\xff": "x", "..": "x", "large": bytes(1 << 20)})
+    client.set("session", "x", ex=1000)
+    client.hset("hash", "field", "x")
+    api.entry("PUT", "present", b"newer")
+
+    ended = run(binary, own_node, url)
+    assert (ended.returncode, json.loads(ended.stdout)) == (1, {"copied": 102, "existing": 1, "gone": 0, "skipped": 4})
+    assert all(line in ended.stderr for line in ['"hash": it is a hash', '"large": it is larger', r'"\xff": its name', "read 100 %"])
+    assert {key: api.entry("GET", quote(key, safe=""))[1] for key in values} == values
+    assert api.entry("GET", "present")[1] == b"newer"
+    api.request("GET", "/v1/kv/entries/session")
+    response = api.getresponse()
+    assert response.read() == b"x" and 0 < int(response.headers["x-ultrakv-ttl-ms"]) <= 1_000_000
+
+    assert run(binary, own_node, url, "--match", "pre*", "--replace").returncode == 0
+    assert api.entry("GET", "present")[1] == b"old"
+
+
+def test_errors_have_codes_and_do_not_show_the_password(binary, node, source):
+    _, url = source
+    for wrong, code in [(url.replace("s3cret", "wr0ng"), "import_source_failed"), ("http://:wr0ng@127.0.0.1", "import_url_invalid")]:
+        ended = run(binary, node, wrong)
+        assert ended.returncode and code in ended.stderr and "wr0ng" not in ended.stderr
