@@ -68,8 +68,8 @@ impl fmt::Debug for GuestMessage {
     }
 }
 
-/// The right to have one message, or the question in it, under way; given back when it is dropped.
-#[derive(Debug)]
+/// The right to have one message, or the question in it, under way; given back when its last clone is dropped.
+#[derive(Clone, Debug)]
 pub struct GuestPermit {
     _held: Permit,
 }

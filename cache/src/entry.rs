@@ -368,7 +368,7 @@ impl Entries {
             .map(|(_, id)| id)
     }
 
-    fn range<'a>(
+    pub(crate) fn range<'a>(
         &'a self,
         at: EntryBox,
         from: Bound<&'a [u8]>,

@@ -19,6 +19,7 @@ mod store;
 mod story;
 mod table;
 mod trace;
+mod twins;
 mod words;
 mod world;
 
@@ -194,7 +195,10 @@ fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
     }
     for client in 0..CLIENTS {
         let place: Place = places.saturating_add(client);
-        let habits = habits(&mut rng, plan.bug);
+        let habits = Habits {
+            commits: plan.bug.is_none() && seed.is_multiple_of(11),
+            ..habits(&mut rng, plan.bug)
+        };
         world
             .clients
             .push(Client::new(place, setup.slots, habits, rng.fork()));
@@ -208,6 +212,7 @@ fn habits(rng: &mut Rng, bug: Option<Bug>) -> Habits {
         pause_us_max: rng.between(40_000, 160_000),
         read_ppm: u32::try_from(rng.between(300_000, 700_000)).unwrap_or(0),
         loyal_ppm: u32::try_from(rng.between(0, 900_000)).unwrap_or(0),
+        commits: false,
     };
     // A voter that is behind in the log is elected by nobody: for this bug little must be written.
     match bug {

@@ -48,7 +48,10 @@ pub use admin::status::{
     Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,
 };
 pub use domains::UnknownService;
-pub use entry::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal, OnlyIf};
+pub use entry::{
+    COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, EntryAck, EntryCall, EntryChange, EntryError, EntryFound,
+    EntryOptions, EntryRefusal, EntryReply, EntryRouter, EntryStep, OnlyIf, SlotOwner,
+};
 pub use handle::ClusterHandle;
 pub use metadata::{JobId, JobState, QuotaRecord, TokenDigest, TokenRecord};
 pub use rate::{Allowance, ClientKey, crowd};

@@ -515,3 +515,61 @@ async fn a_member_that_is_to_leave_does_so_though_it_started_again_on_the_way() 
     members::until("its job is done", is_done).await;
     assert!(!is_there());
 }
+
+#[tokio::test]
+async fn a_scan_returns_each_name_of_batches_and_commits_once() {
+    let rig = Rig::start().await;
+    let domain = rig.cluster.domain("a", None).unwrap();
+    let router = rig.cluster.entries(EntryAck::All);
+    let options = EntryOptions::kept(None);
+    let (mut names, mut calls, mut steps) = (Vec::<Bytes>::new(), Vec::new(), Vec::new());
+    for number in 0..150 {
+        let spread = Bytes::from(format!("{number}"));
+        let name = Bytes::from(format!("{{tag}}{number}"));
+        names.extend([spread.clone(), name.clone()]);
+        calls.push((
+            spread,
+            EntryCall::Put {
+                value: Bytes::new(),
+                options,
+            },
+        ));
+        let change = EntryChange::Put {
+            value: Bytes::new(),
+            class: options.class,
+            ttl_ms: None,
+        };
+        steps.push(EntryStep {
+            name,
+            expected: None,
+            change,
+        });
+    }
+    for reply in router.batch(&domain, calls, rig.deadline()).await {
+        assert!(matches!(reply, Ok(EntryReply::Written(_))), "{reply:?}");
+    }
+    router.commit(&domain, steps, rig.deadline()).await.unwrap();
+    names.sort();
+    let salted = rig.cluster.domain("a", Some("salt")).unwrap();
+    for (domain, expected) in [(domain, names), (salted, Vec::new())] {
+        let (mut cursor, mut found) = (0, Vec::<Bytes>::new());
+        for _ in 0..20 {
+            let page = rig.cluster.entry_scan(&domain, cursor, 10, rig.deadline());
+            let (next, page) = page.await.unwrap();
+            found.extend(page);
+            cursor = next;
+            if cursor == 0 {
+                break;
+            }
+        }
+        found.sort();
+        assert_eq!((cursor, found), (0, expected));
+    }
+    let all = SlotOwner {
+        first: 0,
+        last: 16_383,
+        node: rig.cluster.node_id(),
+        address: None,
+    };
+    assert_eq!(rig.cluster.slot_owners(rig.deadline()).await, [all]);
+}

@@ -1,5 +1,6 @@
 //! Applies the shard's budget to entries: quotas and eviction.
 
+use std::ops::Bound;
 use std::sync::Arc;
 
 use super::Shard;
@@ -173,6 +174,17 @@ impl EntryTable<'_> {
         EntryPage {
             entries,
             is_last: true,
+        }
+    }
+
+    /// Visits the entries of a box whose keys have a prefix, each with the rest of its key. This does not count as a use.
+    pub fn visit(&self, at: EntryBox, prefix: &[u8], mut visit: impl FnMut(&[u8], &Entry)) {
+        let table = &self.shard.entries;
+        for (key, id) in table.range(at, Bound::Included(prefix)) {
+            let (Some(rest), Some(entry)) = (key.strip_prefix(prefix), table.get(id)) else {
+                return;
+            };
+            visit(rest, entry);
         }
     }
 

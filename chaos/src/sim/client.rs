@@ -14,6 +14,7 @@ use ultrakv_cluster::entry::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::coverage::{Coverage, Seen};
+use super::twins;
 use super::words::{Msg, place_of};
 use crate::history::{CallId, History, Op as Asked, Outcome};
 use crate::network::{Network, Place};
@@ -42,6 +43,8 @@ pub(super) struct Habits {
     pub(super) read_ppm: u32,
     /// A client goes on asking a node that it cannot reach any more only so often, of a million.
     pub(super) loyal_ppm: u32,
+    /// Each write of a key without a TTL is a commit that also writes the key's twin.
+    pub(super) commits: bool,
 }
 
 struct Pending {
@@ -263,12 +266,15 @@ impl Client {
         let owner = record.and_then(Ownership::owner);
         let to = owner.and_then(|owner| place_of(owner.node));
         if let (Some(to), Some(record)) = (to, record) {
-            let request = Request {
+            let mut request = Request {
                 ticket,
                 epoch: record.epoch,
                 key: name_of(pending.key),
                 op: pending.op.clone(),
             };
+            if self.habits.commits && !is_timed(pending.key) {
+                twins::pair(&mut request);
+            }
             let requests = vec![request];
             desk.net.send(self.place, to, Msg::Ops { slot, requests });
             let is_patient = self.rng.chance_ppm(PATIENT_PPM) && pending.op == Op::Get;

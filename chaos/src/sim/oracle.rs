@@ -10,6 +10,7 @@ use ultrakv_cluster::{Epoch, Incarnation};
 use super::disk::Versions;
 use super::process::Process;
 use super::store::Applied;
+use super::twins;
 use super::words::Shared;
 use crate::network::{Place, Us};
 
@@ -115,7 +116,14 @@ impl Oracle {
         self.look_at_record(slot, shard, ownership)?;
         let founded = ownership.founded;
         for applied in seat.store.take_applied() {
-            self.look_at_write(slot, founded, applied)?;
+            // A twin has its key's version, and is checked against that key below.
+            if applied.key.domain != twins::TWINS {
+                self.look_at_write(slot, founded, applied)?;
+            }
+        }
+        if seat.replica.is_member() && !twins::agree(seat.store.entries()) {
+            let what = format!("{shard:?} holds only a part of a commit");
+            return Err(Wrong::of(slot, what));
         }
         let mut entries = seat.store.entries().values();
         if seat.replica.is_member()
@@ -156,6 +164,8 @@ impl Oracle {
             Change::Put { value, .. } => Deed::Put(value),
             Change::Delete => Deed::Delete,
             Change::Expire { .. } => Deed::Expire,
+            // Stores report its parts instead.
+            Change::Group(_) => return Ok(()),
         };
         if deed == Deed::Delete {
             self.deleted

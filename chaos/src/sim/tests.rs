@@ -54,6 +54,16 @@ fn no_write_that_was_acknowledged_on_disk_is_lost_in_power_cuts() {
 }
 
 #[test]
+fn no_replica_holds_a_part_of_a_commit() {
+    // The second has entry logs and power cuts.
+    for (seed, seconds) in [(11, 8), (55, 20)] {
+        let report = replay(seed, &Plan { seconds, ..PLAN });
+        assert!(report.violation.is_none(), "{report:#?}");
+        assert!(report.calls > 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_seed_is_one_run() {
     let [first, second] = [run(7, &PLAN), run(7, &PLAN)];
     assert_eq!(first.digest, second.digest);

@@ -41,8 +41,8 @@ pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};
 
 /// The newest commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]).
-pub const COMMANDS_VERSION: u16 = 3;
+/// ([`Command::since`]). Version 4 adds no command: it is [`crate::replica::GROUPS_SINCE`].
+pub const COMMANDS_VERSION: u16 = 4;
 
 /// Bytes of a name, an address or a zone.
 pub const TEXT_BYTES_MAX: usize = 255;

@@ -18,6 +18,7 @@
 
 mod blob;
 mod capacity;
+mod commit;
 mod durable;
 mod environment;
 mod follower;
@@ -40,6 +41,7 @@ mod types;
 mod tests;
 
 pub use capacity::Rooms;
+pub use commit::{COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, GROUPS_SINCE, Step};
 pub use environment::{Full, Page, Store, Tenure, World};
 pub use log::{Log, LogImage, LogRecord};
 pub use machine::{Replica, Timing};

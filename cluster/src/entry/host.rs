@@ -27,13 +27,16 @@ mod sweep;
 mod telemetry;
 mod tenure;
 
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 pub(crate) use self::log::EntryLog;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
+pub(super) use extension::scan::{Names, SLOT_SHIFT, Scan};
 use extension::{ExtensionMsg, ShardExtension};
+use parking_lot::Mutex;
 use slot_states::SlotStates;
 pub use slot_states::{Roll, SlotWord};
 use tokio::sync::{oneshot, watch};
@@ -127,6 +130,8 @@ pub(super) struct Shared {
     pub(super) words: SlotStates,
     /// The latest metadata, for what it says about entry logs.
     pub(super) view: ArcSwap<View>,
+    /// The address of this node's RESP listener.
+    pub(super) resp_address: Mutex<Option<SocketAddr>>,
     log: OnceLock<Arc<EntryLog>>,
     /// The shard of each slot.
     shards: Vec<usize>,
@@ -160,6 +165,7 @@ impl EntryHost {
             shared: Arc::new(Shared {
                 words: SlotStates::new(ports.len()),
                 view: ArcSwap::default(),
+                resp_address: Mutex::new(None),
                 log: OnceLock::new(),
                 plan,
                 links,

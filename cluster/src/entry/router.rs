@@ -4,6 +4,9 @@
 //! writes that were certainly not applied, are retried: at once if a response names another owner, otherwise when the slot's
 //! record changes or after a short delay. A write that may have been applied is never resent.
 
+mod batch;
+mod commit;
+mod query;
 mod request;
 mod wire;
 
@@ -11,8 +14,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+pub use batch::{EntryCall, EntryReply};
 use bytes::Bytes;
+pub use commit::{EntryChange, EntryStep};
 use metrics::{Histogram, counter, histogram};
+pub use query::SlotOwner;
 pub use request::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::telemetry::ROUTE;
@@ -235,7 +241,13 @@ impl EntryRouter {
             message,
             hint: hint.to_owned(),
         };
-        let (slot, wait_ms, request) = wire::read_ask(&parcel).map_err(|error| {
+        let asked = wire::read_ask(&parcel);
+        if asked.is_err()
+            && let Some(answer) = self.serve_query(&parcel).await
+        {
+            return Ok(answer);
+        }
+        let (slot, wait_ms, request) = asked.map_err(|error| {
             tracing::warn!(%peer, %error, "refused a malformed entry request from a peer");
             refused(
                 MALFORMED,
@@ -348,7 +360,7 @@ impl Inner {
     /// Whether a write would wait for an entry log that is missing or failing.
     fn lacks_disk(&self, slot: u16, op: &Op, ack: EntryAck) -> bool {
         let is_required = ack == EntryAck::Disk;
-        if !is_required && !matches!(op, Op::Delete { .. }) {
+        if !is_required && !op.deletes() {
             return false;
         }
         let view = self.shared.view.load();
@@ -381,10 +393,7 @@ impl Inner {
     }
 
     async fn here(&self, slot: u16, request: (Request, EntryAck), deadline: Deadline) -> Attempt {
-        let payload_bytes = match &request.0.op {
-            Op::Put { value, .. } => value.len(),
-            Op::Get | Op::Delete { .. } | Op::Touch { .. } => 0,
-        };
+        let payload_bytes = request.0.op.payload_bytes();
         match self
             .shared
             .ask(slot, request, payload_bytes, deadline)

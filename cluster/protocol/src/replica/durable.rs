@@ -14,7 +14,7 @@ use super::log::{Log, LogRecord};
 use super::machine::{Replica, Role};
 use super::message::{Effect, Event, Message, Proposal, Why};
 use super::prepared::List;
-use super::request::{Answer, Op};
+use super::request::Answer;
 use super::stream::append;
 use super::types::{Change, Key, Ownership, Record, Seq, Stored, Version};
 use crate::Epoch;
@@ -102,23 +102,28 @@ struct Logged<'a> {
     is_cleared: bool,
 }
 
-fn with_ttl(mut change: Change, convert: impl FnOnce(u64) -> u64) -> Change {
-    if let Change::Put { ttl_ms, .. } | Change::Expire { ttl_ms } = &mut change {
-        *ttl_ms = ttl_ms.map(convert);
+/// A cached entry is not logged, but may replace one that is.
+fn forget_cached(change: &mut Change) {
+    match change {
+        Change::Put {
+            class: EntryClass::Cached,
+            ..
+        } => *change = Change::Delete,
+        Change::Group(parts) => {
+            for (_, part) in parts {
+                forget_cached(part);
+            }
+        }
+        _ => {}
     }
-    change
 }
 
 /// Logs a write, and returns the log's position.
 fn log_write(log: &mut dyn Log, slot: u16, is_staged: bool, mut record: Record) -> u64 {
-    record.change = match record.change {
-        // It is not logged, but may replace an entry that is.
-        Change::Put {
-            class: EntryClass::Cached,
-            ..
-        } => Change::Delete,
-        change => with_ttl(change, |ms| ms.saturating_add(log.unix_ms())),
-    };
+    forget_cached(&mut record.change);
+    record
+        .change
+        .convert_ttls(&|ms: u64| ms.saturating_add(log.unix_ms()));
     log.append(LogRecord::Write {
         slot,
         is_staged,
@@ -253,7 +258,7 @@ impl Replica {
                 for request in requests {
                     // A deletion always waits, or a power cut could undo it.
                     let is_required = log.is_required(request.ticket);
-                    if is_required || matches!(request.op, Op::Delete { .. }) {
+                    if is_required || request.op.deletes() {
                         self.durability.tickets.insert(request.ticket, is_required);
                     }
                 }
@@ -287,9 +292,12 @@ impl Replica {
         self.list = List::after(Seq(unix_ms.min(FIRST_SEQ_MAX)));
         self.is_wanted = false;
         // Expired entries get a TTL of zero: they cannot be read, and their deletion reaches the log like any other.
-        let fits = copy.into_iter().flatten().all(|put| {
-            let change = with_ttl(put.change, |at| at.saturating_sub(unix_ms));
-            let applied = world.store.apply(&put.key, &change, put.version, world.now);
+        let fits = copy.into_iter().flatten().all(|mut put| {
+            put.change
+                .convert_ttls(&|at: u64| at.saturating_sub(unix_ms));
+            let applied = world
+                .store
+                .apply(&put.key, &put.change, put.version, world.now);
             applied.is_ok()
         });
         if fits {

@@ -13,7 +13,7 @@ pub trait Store {
     fn get(&mut self, key: &Key) -> Option<Stored>;
 
     /// Does what a committed write says. `Put` and `Expire` count their remaining time from `now`; `Expire` of a key
-    /// that holds nothing and `Delete` of one do nothing.
+    /// that holds nothing and `Delete` of one do nothing. A `Group` applies each of its parts.
     ///
     /// # Errors
     /// [`Full`] when a put finds no room. The replica then leaves the slot: a member in sync holds every write.

@@ -100,10 +100,12 @@ impl Joining {
             return;
         }
         if let Some(touched) = &mut self.touched {
-            let touched_key = touched.entry(write.key().clone()).or_default();
-            match write.expiry() {
-                Some(expires) => touched_key.expired = Some((seq, expires)),
-                None => touched_key.written = seq,
+            for key in write.keys() {
+                let touched_key = touched.entry(key.clone()).or_default();
+                match write.expiry() {
+                    Some(expires) => touched_key.expired = Some((seq, expires)),
+                    None => touched_key.written = seq,
+                }
             }
             if touched.len() > TOUCHED_MAX {
                 self.touched = None;

@@ -33,7 +33,7 @@ pub trait Log {
     fn has_log(&self, member: Incarnation) -> bool;
 }
 
-/// One record of the log. Files hold its MessagePack encoding, which must never change.
+/// One record of the log. Files hold its MessagePack encoding, which must never change. Version 2 adds [`Change::Group`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogRecord {
     /// The log starts empty, with this id, for this member or for a standalone node.
@@ -184,6 +184,21 @@ fn write(entries: &mut Entries, record: &Record) -> bool {
         Change::Put { .. } => {
             Arc::make_mut(entries).insert(key.clone(), record.clone());
         }
+        Change::Group(ref parts) => {
+            let mut has_effect = false;
+            for (key, change) in parts.iter().cloned() {
+                let version = record.version;
+                has_effect |= write(
+                    entries,
+                    &Record {
+                        version,
+                        key,
+                        change,
+                    },
+                );
+            }
+            return has_effect;
+        }
         _ if !entries.contains_key(key) => return false,
         Change::Delete => {
             Arc::make_mut(entries).remove(key);
@@ -277,5 +292,21 @@ mod tests {
         assert_eq!(bytes, include_bytes!("log-v1.bin"));
         let decoded: Vec<LogRecord> = rmp_serde::from_slice(&bytes).unwrap();
         assert_eq!(decoded, log());
+    }
+
+    #[test]
+    fn version_2_holds_a_group_in_one_record() {
+        let parts = [put(2, None), record(1, Change::Delete)].map(|part| (part.key, part.change));
+        let group = LogRecord::Write {
+            slot: 5,
+            is_staged: false,
+            record: record(2, Change::Group(parts.into())),
+        };
+        let golden = include_bytes!("log-v2.bin");
+        assert_eq!(rmp_serde::to_vec(&group).unwrap(), golden);
+        let decoded: LogRecord = rmp_serde::from_slice(golden).unwrap();
+        let found = image(log().into_iter().chain([decoded]));
+        let entries = vec![put(2, None), put(3, None)];
+        assert_eq!(found.copy(5, Epoch(4)), Some(entries));
     }
 }

@@ -17,7 +17,7 @@ use super::types::{
 const EXPIRED_MAX: usize = 64;
 
 /// How a write fares that is not parked.
-enum Denied {
+pub(super) enum Denied {
     /// Answered now.
     Now(Answer),
     /// Refused for what the key holds or will hold: to be answered when that is committed.
@@ -54,7 +54,11 @@ impl Replica {
             return;
         }
         let key = request.key.clone();
-        match self.write(request, world, effects) {
+        let written = match request.op {
+            Op::Commit(steps) => self.transact(ticket, steps, world, effects),
+            _ => self.write(request, world, effects),
+        };
+        match written {
             Ok(()) => {}
             Err(Denied::Now(answer)) => effects.push(Effect::Answer { ticket, answer }),
             Err(Denied::Condition(refusal)) => {
@@ -176,7 +180,7 @@ impl Replica {
     }
 
     /// Refuses for what a key holds: a kind of read, so what it rests on must be committed and the tenure must hold.
-    fn refuse(
+    pub(super) fn refuse(
         &mut self,
         ticket: u64,
         key: &Key,
@@ -227,7 +231,7 @@ impl From<NotNumbered> for Denied {
     }
 }
 
-/// The outcome that a question asks for, and its condition. Reads do not come here.
+/// The outcome that a question asks for, and its condition. Reads and commits do not come here.
 fn change_of(op: Op) -> (Change, OnlyIf) {
     match op {
         Op::Put {
@@ -245,11 +249,11 @@ fn change_of(op: Op) -> (Change, OnlyIf) {
         }
         Op::Touch { ttl_ms, only_if } => (Change::Expire { ttl_ms }, only_if),
         Op::Delete { only_if } => (Change::Delete, only_if),
-        Op::Get => (Change::Expire { ttl_ms: None }, OnlyIf::Absent),
+        Op::Get | Op::Commit(_) => (Change::Expire { ttl_ms: None }, OnlyIf::Absent),
     }
 }
 
-fn holds(only_if: OnlyIf, stored: Option<&Stored>) -> bool {
+pub(super) fn holds(only_if: OnlyIf, stored: Option<&Stored>) -> bool {
     match only_if {
         OnlyIf::Always => true,
         OnlyIf::Absent => stored.is_none(),

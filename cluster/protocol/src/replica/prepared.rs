@@ -18,28 +18,21 @@ pub const PREPARED_BYTES_MAX: usize = 2 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Prepared {
     record: Record,
-    expires: Option<Now>,
+    /// The time from which the record's TTLs count.
+    since: Now,
 }
 
 impl Prepared {
-    /// Takes in a record whose remaining time counts from `now`.
-    pub(super) fn new(record: Record, now: Now) -> Self {
-        let ttl_ms = match &record.change {
-            Change::Put { ttl_ms, .. } | Change::Expire { ttl_ms } => *ttl_ms,
-            Change::Delete => None,
-        };
-        Self {
-            record,
-            expires: ttl_ms.map(|ms| now.add_ms(ms)),
-        }
+    /// Takes in a record whose remaining time counts from `since`.
+    pub(super) const fn new(record: Record, since: Now) -> Self {
+        Self { record, since }
     }
 
     /// The record with the time that it has left at `now`.
     pub(super) fn record(&self, now: Now) -> Record {
         let mut record = self.record.clone();
-        if let Change::Put { ttl_ms, .. } | Change::Expire { ttl_ms } = &mut record.change {
-            *ttl_ms = self.expires.map(|expires| expires.since_ms(now));
-        }
+        let left = |ms: u64| self.since.add_ms(ms).since_ms(now);
+        record.change.convert_ttls(&left);
         record
     }
 
@@ -47,37 +40,48 @@ impl Prepared {
         self.record.version.seq()
     }
 
-    pub(super) const fn key(&self) -> &Key {
-        &self.record.key
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.record.parts().map(|(key, _)| key)
     }
 
     /// For a change of an entry's time alone: the time when it is over.
-    pub(super) const fn expiry(&self) -> Option<Option<Now>> {
+    pub(super) fn expiry(&self) -> Option<Option<Now>> {
         match self.record.change {
-            Change::Expire { .. } => Some(self.expires),
-            Change::Put { .. } | Change::Delete => None,
+            Change::Expire { ttl_ms } => Some(self.expires(ttl_ms)),
+            Change::Put { .. } | Change::Delete | Change::Group(_) => None,
         }
+    }
+
+    fn expires(&self, ttl_ms: Option<u64>) -> Option<Now> {
+        ttl_ms.map(|ms| self.since.add_ms(ms))
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.record.bytes()
     }
 
-    /// What the key holds after this write, when it held `before`.
-    fn after(&self, before: Option<Stored>) -> Option<Stored> {
-        match &self.record.change {
-            Change::Put { value, class, .. } => Some(Stored {
+    /// What a key holds after this write, when it held `before`.
+    fn after(&self, key: &Key, before: Option<Stored>) -> Option<Stored> {
+        let about = self.record.parts().filter(|(of, _)| *of == key);
+        about.fold(before, |before, (_, change)| match change {
+            Change::Put {
+                value,
+                class,
+                ttl_ms,
+            } => Some(Stored {
                 value: Arc::clone(value),
                 version: self.record.version,
                 class: *class,
-                expires: self.expires,
+                expires: self.expires(*ttl_ms),
             }),
             Change::Delete => None,
-            Change::Expire { .. } => before.map(|stored| Stored {
-                expires: self.expires,
+            Change::Expire { ttl_ms } => before.map(|stored| Stored {
+                expires: self.expires(*ttl_ms),
                 ..stored
             }),
-        }
+            // Groups are not nested.
+            Change::Group(_) => before,
+        })
     }
 }
 
@@ -160,17 +164,14 @@ impl List {
     pub(super) fn last_about(&self, key: &Key) -> Option<Seq> {
         let mut latest_first = self.prepared.iter().rev();
         latest_first
-            .find(|prepared| prepared.key() == key)
+            .find(|prepared| prepared.keys().any(|of| of == key))
             .map(Prepared::seq)
     }
 
     /// What a key will hold when all that is prepared is committed.
     pub(super) fn state(&self, key: &Key, store: &mut dyn Store) -> Option<Stored> {
-        let about = self
-            .prepared
-            .iter()
-            .filter(|prepared| prepared.key() == key);
-        about.fold(store.get(key), |before, prepared| prepared.after(before))
+        let writes = self.prepared.iter();
+        writes.fold(store.get(key), |before, write| write.after(key, before))
     }
 
     /// The prepared writes with numbers above `seq`.

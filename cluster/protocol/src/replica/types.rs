@@ -198,6 +198,31 @@ pub enum Change {
         /// Milliseconds it has left when this is sent; `None` for no limit.
         ttl_ms: Option<u64>,
     },
+    /// Puts and deletes of several keys of one slot, as one write with one version. The record's key is the first of them.
+    Group(Vec<(Key, Self)>),
+}
+
+impl Change {
+    /// Converts every TTL in it.
+    pub(super) fn convert_ttls(&mut self, convert: &dyn Fn(u64) -> u64) {
+        match self {
+            Self::Put { ttl_ms, .. } | Self::Expire { ttl_ms } => *ttl_ms = ttl_ms.map(convert),
+            Self::Delete => {}
+            Self::Group(parts) => {
+                for (_, part) in parts {
+                    part.convert_ttls(convert);
+                }
+            }
+        }
+    }
+
+    /// The length of the value, if it is a put.
+    pub(super) fn value_bytes(&self) -> usize {
+        match self {
+            Self::Put { value, .. } => value.len(),
+            Self::Delete | Self::Expire { .. } | Self::Group(_) => 0,
+        }
+    }
 }
 
 impl fmt::Debug for Change {
@@ -207,6 +232,7 @@ impl fmt::Debug for Change {
             Self::Put { value, .. } => write!(f, "Put({} bytes)", value.len()),
             Self::Delete => f.write_str("Delete"),
             Self::Expire { ttl_ms } => write!(f, "Expire({ttl_ms:?} ms)"),
+            Self::Group(parts) => write!(f, "Group({parts:?})"),
         }
     }
 }
@@ -226,11 +252,19 @@ impl Record {
     /// What it is charged in lists and messages.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let value = match &self.change {
-            Change::Put { value, .. } => value.len(),
-            Change::Delete | Change::Expire { .. } => 0,
+        self.parts()
+            .map(|(key, change)| entry_bytes(key, change.value_bytes()))
+            .sum()
+    }
+
+    /// Each key that it changes, and how.
+    pub(super) fn parts(&self) -> impl Iterator<Item = (&Key, &Change)> {
+        let (single, group) = match &self.change {
+            Change::Group(parts) => (None, Some(parts)),
+            change => (Some((&self.key, change)), None),
         };
-        entry_bytes(&self.key, value)
+        let group = group.into_iter().flatten().map(|part| (&part.0, &part.1));
+        single.into_iter().chain(group)
     }
 }
 

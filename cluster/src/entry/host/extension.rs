@@ -6,8 +6,10 @@
 mod disk;
 pub(super) mod export;
 mod purge;
+pub(super) mod scan;
 #[cfg(test)]
 mod tests;
+pub(super) mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -80,6 +82,10 @@ pub(super) enum ExtensionMsg {
         is_for_a_client: bool,
         reply: oneshot::Sender<Answer>,
     },
+    /// The requests of one pipeline window.
+    Window(window::Window),
+    /// A client lists names.
+    Scan(scan::Scan, oneshot::Sender<scan::Names>),
     /// What replicas of a peer say.
     Notes(Vec<Note>),
     /// A backup reads entries.
@@ -616,6 +622,10 @@ impl ShardGuest for ShardExtension {
                         windows.entry(slot).or_default().push(request);
                     }
                 }
+                ExtensionMsg::Window(window) => {
+                    clients += self.admit_window(window, &permit, &mut windows, world.now);
+                }
+                ExtensionMsg::Scan(scan, reply) => drop(reply.send(self.scan(&scan, world))),
                 ExtensionMsg::Notes(notes) => self.said.push_back((notes.into_iter(), permit)),
                 ExtensionMsg::Export(export) => self.export(export, world),
                 ExtensionMsg::Retire { tag, reply } => self.retire(tag, reply),

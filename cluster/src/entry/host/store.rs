@@ -12,6 +12,9 @@ use ultrakv_cluster_protocol::replica::{
 /// Bytes of a domain in front of a name.
 const DOMAIN_BYTES: usize = 32;
 
+/// A place of up to this many bytes needs no allocation.
+const SHORT_PLACE_BYTES: usize = 160;
+
 /// This part of what entries may take is not offered to other owners: each hears only with an answer that there is no more, and
 /// what all of them have under way until then must find room.
 const RESERVE_PART: u64 = 16;
@@ -31,6 +34,18 @@ pub(super) fn place(key: &Key) -> Vec<u8> {
     [&key.domain[..], &key.name].concat()
 }
 
+/// Calls a function with a key's place, which is on the stack unless the name is long.
+fn with_place<T>(key: &Key, call: impl FnOnce(&[u8]) -> T) -> T {
+    let mut buffer = [0_u8; SHORT_PLACE_BYTES];
+    let Some(short) = buffer.get_mut(..DOMAIN_BYTES + key.name.len()) else {
+        return call(&place(key));
+    };
+    let (domain, name) = short.split_at_mut(DOMAIN_BYTES);
+    domain.copy_from_slice(&key.domain);
+    name.copy_from_slice(&key.name);
+    call(short)
+}
+
 fn key_at(place: &[u8]) -> Option<Key> {
     let (domain, name) = place.split_at_checked(DOMAIN_BYTES)?;
     Some(Key {
@@ -41,7 +56,7 @@ fn key_at(place: &[u8]) -> Option<Key> {
 
 impl Store for BoxStore<'_, '_> {
     fn get(&mut self, key: &Key) -> Option<Stored> {
-        let entry = self.entries.get(self.at, &place(key))?;
+        let entry = with_place(key, |place| self.entries.get(self.at, place))?;
         Some(Stored {
             value: entry.value,
             version: Version(entry.version),
@@ -57,7 +72,6 @@ impl Store for BoxStore<'_, '_> {
         version: Version,
         now: Now,
     ) -> Result<(), Full> {
-        let place = place(key);
         match change {
             // What was purged is void on every replica, whenever each of them hears of it.
             Change::Put { .. } if self.retired.contains(&key.tag()) => {}
@@ -72,14 +86,22 @@ impl Store for BoxStore<'_, '_> {
                     class: *class,
                     expires: ttl_ms.map(|ms| now.add_ms(ms)),
                 };
-                return self.entries.put(self.at, &place, entry).map_err(|_| Full);
+                let stored = with_place(key, |place| self.entries.put(self.at, place, entry));
+                return stored.map_err(|_| Full);
             }
             Change::Delete => {
-                self.entries.remove(self.at, &place);
+                with_place(key, |place| self.entries.remove(self.at, place));
             }
             Change::Expire { ttl_ms } => {
                 let expires = ttl_ms.map(|ms| now.add_ms(ms));
-                self.entries.set_expires(self.at, &place, expires);
+                with_place(key, |place| {
+                    self.entries.set_expires(self.at, place, expires)
+                });
+            }
+            Change::Group(parts) => {
+                for (key, part) in parts {
+                    self.apply(key, part, version, now)?;
+                }
             }
         }
         Ok(())
@@ -88,11 +110,12 @@ impl Store for BoxStore<'_, '_> {
     fn has_room(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
         let ahead_bytes = u64::try_from(ahead_bytes).unwrap_or(u64::MAX);
         let ahead_bytes = ahead_bytes.saturating_add(self.promised_bytes);
-        let place = place(key);
-        self.entries.is_within_share(self.at, &place, value_bytes)
-            && self
-                .entries
-                .has_room(self.at, &place, value_bytes, ahead_bytes)
+        with_place(key, |place| {
+            self.entries.is_within_share(self.at, place, value_bytes)
+                && self
+                    .entries
+                    .has_room(self.at, place, value_bytes, ahead_bytes)
+        })
     }
 
     fn room_bytes(&self) -> u64 {
@@ -149,6 +172,7 @@ mod tests {
         #[test]
         fn places_are_in_the_order_of_keys_and_give_them_back(one in keys(), other in keys()) {
             prop_assert_eq!(place(&one).cmp(&place(&other)), one.cmp(&other));
+            prop_assert_eq!(with_place(&one, |short| short.to_vec()), place(&one));
             prop_assert_eq!(key_at(&place(&one)), Some(one));
         }
     }

@@ -50,7 +50,46 @@ async fn any_node_reads_writes_touches_and_deletes_what_another_owns() {
         let refused = Err(EntryRefusal::TooLarge.into());
         assert_eq!(rig.put(at, b"a", &large).await, refused);
     }
+    for at in 0..3 {
+        batches_and_commits(&rig, at).await;
+    }
     rig.until_stored(2, 0).await;
+}
+
+async fn batches_and_commits(rig: &Rig, at: usize) {
+    let (router, deadline) = (&rig.members[at].router, rig.deadline(10_000));
+    let (a, b) = (Bytes::from_static(b"a"), Bytes::from_static(b"b"));
+    let put = EntryCall::Put {
+        value: Bytes::new(),
+        options: EntryOptions::kept(None),
+    };
+    let calls = vec![(b, EntryCall::Get), (a, put)];
+    let replies = router.batch(&rig.domain, calls, deadline).await;
+    let [
+        Ok(EntryReply::Found(None)),
+        Ok(EntryReply::Written(version)),
+    ] = replies[..]
+    else {
+        panic!("{replies:?}");
+    };
+    let steps = |other: EntryChange| {
+        let step = |name: &'static str, expected: Option<u64>, change: EntryChange| EntryStep {
+            name: Bytes::from(name),
+            expected,
+            change,
+        };
+        vec![
+            step("{a}2", None, other),
+            step("a", Some(version), EntryChange::Delete),
+        ]
+    };
+    // This cluster has not reached the version that allows several changes.
+    let several = router.commit(&rig.domain, steps(EntryChange::Delete), deadline);
+    assert_eq!(several.await, Err(EntryError::Unavailable));
+    for expected in [Ok(()), Err(EntryError::Conflict { version: None })] {
+        let one = router.commit(&rig.domain, steps(EntryChange::Keep), deadline);
+        assert_eq!(one.await, expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

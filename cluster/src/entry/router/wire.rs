@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::{SLOT_COUNT, entry_slot};
-use ultrakv_cluster_protocol::replica::{Answer, Request};
+use ultrakv_cluster_protocol::replica::{Answer, Key, Op, Request};
 use ultrakv_cluster_transport::peer::Parcel;
 use ultrakv_wire::frame::{Kind, WireError};
 
@@ -63,7 +63,10 @@ pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, (Request, EntryAck)
     let request: Request = rmp_serde::from_slice(&parcel.payload)
         .map_err(|error| malformed(Kind::Entry, error.to_string()))?;
     // Replicas of different nodes must never disagree about where a key lies.
-    if slot >= SLOT_COUNT || entry_slot(&request.key.name) != slot {
+    let is_elsewhere = |key: &Key| entry_slot(&key.name) != slot;
+    let has_stray_step =
+        matches!(&request.op, Op::Commit(steps) if steps.iter().any(|it| is_elsewhere(&it.key)));
+    if slot >= SLOT_COUNT || is_elsewhere(&request.key) || has_stray_step {
         return Err(malformed(
             Kind::Entry,
             format!("slot {slot} is not the key's"),
@@ -94,7 +97,7 @@ mod tests {
     use proptest::prelude::*;
     use ultrakv_cache::EntryClass;
     use ultrakv_cluster_protocol::Epoch;
-    use ultrakv_cluster_protocol::replica::{Found, Key, OnlyIf, Op, Refusal, Version};
+    use ultrakv_cluster_protocol::replica::{Found, OnlyIf, Refusal, Version};
 
     use super::*;
 

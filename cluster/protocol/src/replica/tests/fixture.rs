@@ -29,7 +29,7 @@ enum Outcome {
 /// Everything that anybody has committed; all must agree on it.
 #[derive(Default)]
 pub(super) struct Oracle {
-    log: BTreeMap<Seq, (Version, Key, Outcome)>,
+    log: BTreeMap<Seq, (Version, BTreeMap<Key, Outcome>)>,
     /// The highest number that a client knows to be committed.
     pub(super) floor: Seq,
     /// Reads and writes that were answered.
@@ -42,12 +42,14 @@ impl Oracle {
             Change::Put { value, .. } => Outcome::Put(value.to_vec()),
             Change::Delete => Outcome::Delete,
             Change::Expire { .. } => Outcome::Expire,
+            Change::Group(_) => return, // Its parts are recorded.
         };
-        let told = (version, key.clone(), outcome);
-        let known = self.log.entry(version.seq()).or_insert(told.clone());
+        let write = self.log.entry(version.seq());
+        let (first, parts) = write.or_insert((version, BTreeMap::new()));
+        let known = parts.entry(key.clone()).or_insert(outcome.clone());
         assert_eq!(
-            *known,
-            told,
+            (*first, &*known),
+            (version, &outcome),
             "two writes were committed at {:?}",
             version.seq()
         );
@@ -56,10 +58,10 @@ impl Oracle {
     /// What a key holds after a number.
     fn state(&self, key: &Key, at: Seq) -> Option<(Version, &[u8])> {
         let mut about = self.log.range(..=at).rev().map(|(_, write)| write);
-        about.find_map(|(version, of, outcome)| match outcome {
-            Outcome::Put(value) if of == key => Some(Some((*version, value.as_slice()))),
-            Outcome::Delete if of == key => Some(None),
-            _ => None,
+        about.find_map(|(version, parts)| match parts.get(key)? {
+            Outcome::Put(value) => Some(Some((*version, value.as_slice()))),
+            Outcome::Delete => Some(None),
+            Outcome::Expire => None,
         })?
     }
 }
@@ -99,6 +101,11 @@ impl Store for MapStore {
                     expires: ttl_ms.map(|ms| now.add_ms(ms)),
                 };
                 self.entries.insert(key.clone(), stored);
+            }
+            Change::Group(parts) => {
+                for (key, part) in parts {
+                    self.apply(key, part, version, now)?;
+                }
             }
             Change::Delete => {
                 self.entries.remove(key);
@@ -304,11 +311,11 @@ impl TestCluster {
                 self.oracle.floor = committed;
                 self.oracle.done += 1;
             }
-            Answer::Done { version, .. } => {
-                let Some((_, of, _)) = self.oracle.log.get(&version.seq()) else {
+            Answer::Done { version, .. } if *version != Version(0) => {
+                let Some((_, parts)) = self.oracle.log.get(&version.seq()) else {
                     panic!("{version:?} was answered, and nobody has committed it");
                 };
-                assert_eq!(of, key);
+                assert!(parts.contains_key(key));
                 self.oracle.floor = self.oracle.floor.max(version.seq());
                 self.oracle.done += 1;
             }

@@ -91,7 +91,7 @@ impl ShardExtension {
     }
 
     /// Whether this shard owns the slot and has every acknowledged write of it. A replica that was never created has seen none.
-    fn serves(&self, slot: u16) -> bool {
+    pub(super) fn serves(&self, slot: u16) -> bool {
         let word = self.shared.words.get(slot);
         word.is_some_and(|word| word.ownership.owner() == Some(self.me))
             && self.replicas.get(&slot).is_none_or(Replica::is_open)

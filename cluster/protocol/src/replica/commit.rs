@@ -1,0 +1,134 @@
+//! Optimistic transactions on the keys of one slot. The owner checks every step, then numbers all changes as one write. A write
+//! is replicated, committed and logged as a whole, so nobody sees a part of it.
+
+use serde::{Deserialize, Serialize};
+use ultrakv_cache::EntryClass;
+
+use super::environment::World;
+use super::machine::{Replica, Role};
+use super::message::Effect;
+use super::order::{Denied, holds};
+use super::owner::{PARKED_MAX, Parked};
+use super::request::{Answer, Delay, OnlyIf, Refusal};
+use super::types::{Change, Key, NAME_BYTES_MAX, RECORD_BYTES_MAX, Version, entry_bytes};
+
+/// Steps of one commit, at most.
+pub const COMMIT_STEPS_MAX: usize = 512;
+
+/// Bytes of all names and values of one commit, at most.
+pub const COMMIT_BYTES_MAX: usize = RECORD_BYTES_MAX;
+
+/// The cluster version from which every member understands [`Change::Group`]. No commit may change several keys before it.
+pub const GROUPS_SINCE: u16 = 4;
+
+/// One key of a commit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// The key.
+    pub key: Key,
+    /// What must hold for the commit to be applied.
+    pub only_if: OnlyIf,
+    /// A put or a delete; `None` only checks.
+    pub change: Option<Change>,
+}
+
+impl Step {
+    pub(super) fn bytes(&self) -> usize {
+        let value_bytes = self.change.as_ref().map_or(0, Change::value_bytes);
+        self.key.name.len().saturating_add(value_bytes)
+    }
+
+    /// Whether these steps are within the limits of one commit.
+    #[must_use]
+    pub fn fit(steps: &[Self]) -> bool {
+        let is_valid = |step: &Self| {
+            step.key.name.len() <= NAME_BYTES_MAX
+                && !matches!(step.change, Some(Change::Expire { .. } | Change::Group(_)))
+        };
+        steps.len() <= COMMIT_STEPS_MAX
+            && steps.iter().all(is_valid)
+            && steps.iter().map(Self::bytes).sum::<usize>() <= COMMIT_BYTES_MAX
+    }
+}
+
+impl Replica {
+    /// Decides a commit against all earlier writes. One without a change is a read, and is answered with version 0.
+    pub(super) fn transact(
+        &mut self,
+        ticket: u64,
+        steps: Vec<Step>,
+        world: &mut World<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Denied> {
+        if !world.tenure.is_held() {
+            return Err(Delay::NoTenure.into());
+        }
+        if !Step::fit(&steps) {
+            return Err(Refusal::TooLarge.into());
+        }
+        let (now, mut rests_on, mut more_bytes) = (world.now, None, 0_usize);
+        let mut parts: Vec<(Key, Change)> = Vec::new();
+        for step in steps {
+            let key = step.key;
+            let mut state = self.list.state(&key, world.store);
+            if state.as_ref().is_some_and(|stored| stored.is_over(now)) {
+                self.number(key.clone(), Change::Delete, now)?;
+                state = None;
+            }
+            if !holds(step.only_if, state.as_ref()) {
+                let version = state.map(|stored| stored.version);
+                self.refuse(ticket, &key, Refusal::Condition { version }, world, effects);
+                return Ok(());
+            }
+            rests_on = self.list.last_about(&key).max(rests_on);
+            if let Some(Change::Put { value, .. }) = &step.change {
+                let kept = state.filter(|stored| stored.class == EntryClass::Kept);
+                let held_bytes = kept.map_or(0, |stored| entry_bytes(&key, stored.value.len()));
+                more_bytes += entry_bytes(&key, value.len()).saturating_sub(held_bytes);
+            }
+            parts.extend(step.change.map(|change| (key, change)));
+        }
+        if !self.have_all_room(more_bytes, world, effects) || !self.has_room_for(&parts, world) {
+            return Err(Refusal::Full.into());
+        }
+        let mut version = Version(0);
+        if let Some((key, first)) = parts.first().cloned() {
+            // Older nodes understand a single change.
+            let change = if parts.len() == 1 {
+                first
+            } else {
+                Change::Group(parts)
+            };
+            version = self.number(key, change, now)?;
+            rests_on = Some(version.seq());
+        } else if !world.tenure.is_held() {
+            return Err(Delay::NoTenure.into());
+        }
+        let answer = Answer::Done {
+            version,
+            existed: false,
+        };
+        match (&mut self.role, rests_on) {
+            (Role::Owner(owner), Some(at)) if owner.parked.len() < PARKED_MAX => {
+                owner.park(at, ticket, Parked::Write(answer));
+            }
+            (_, Some(_)) => return Err(Delay::Busy.into()),
+            (_, None) => effects.push(Effect::Answer { ticket, answer }),
+        }
+        Ok(())
+    }
+
+    /// Whether this store has room for all of the puts together.
+    fn has_room_for(&self, parts: &[(Key, Change)], world: &mut World<'_>) -> bool {
+        let mut ahead_bytes = self.list.bytes();
+        for (key, change) in parts {
+            if let Change::Put { value, .. } = change {
+                if !world.store.has_room(key, value.len(), ahead_bytes) {
+                    return false;
+                }
+                ahead_bytes += entry_bytes(key, value.len());
+            }
+        }
+        true
+    }
+}

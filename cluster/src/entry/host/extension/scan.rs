@@ -1,0 +1,136 @@
+//! Lists the names of a domain's entries in the order of their *positions*: the slot, then 48 bits of a hash of the name.
+//!
+//! A name's position never changes, so a position is a cursor that needs no state and is valid on every node.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use ultrakv_actors::{Deadline, GuestWorld};
+use ultrakv_cache::EntryBox;
+use ultrakv_cluster_protocol::replica::Key;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::{ExtensionMsg, ShardExtension};
+use crate::entry::host::Shared;
+
+/// The bits of a position below its slot.
+pub(in crate::entry) const SLOT_SHIFT: u32 = 48;
+
+/// The names of one page, and their bytes, at most.
+const NAMES_MAX: usize = 4_096;
+const NAMES_BYTES_MAX: usize = 1 << 20;
+
+/// A request for the first names at or after a position.
+#[derive(Clone, Serialize, Deserialize)]
+pub(in crate::entry) struct Scan {
+    /// Any key of the domain.
+    pub(in crate::entry) domain: Key,
+    /// In ascending order.
+    pub(in crate::entry) slots: Vec<u16>,
+    pub(in crate::entry) from: u64,
+    pub(in crate::entry) count: usize,
+}
+
+/// All names before a position, each with its own.
+#[derive(Serialize, Deserialize)]
+pub(in crate::entry) struct Names {
+    pub(in crate::entry) found: BTreeSet<(u64, Vec<u8>)>,
+    pub(in crate::entry) until: u64,
+    bytes: usize,
+}
+
+impl Names {
+    pub(in crate::entry) const fn before(until: u64) -> Self {
+        Self {
+            found: BTreeSet::new(),
+            until,
+            bytes: 0,
+        }
+    }
+
+    /// Adds a page of other slots. The result ends where the shorter one does.
+    pub(in crate::entry) fn merge(&mut self, other: Self, count: usize) {
+        self.end_at(other.until);
+        for (position, name) in other.found {
+            self.add(position, &name, count);
+        }
+    }
+
+    fn add(&mut self, position: u64, name: &[u8], count: usize) {
+        if position < self.until && self.found.insert((position, name.to_vec())) {
+            self.bytes += name.len();
+        }
+        while (self.found.len() > count.min(NAMES_MAX) || self.bytes > NAMES_BYTES_MAX)
+            && let Some(last) = self.found.last().map(|last| last.0)
+        {
+            self.end_at(last);
+        }
+    }
+
+    fn end_at(&mut self, until: u64) {
+        self.until = self.until.min(until);
+        for (_, name) in self.found.split_off(&(self.until, Vec::<u8>::new())) {
+            self.bytes = self.bytes.saturating_sub(name.len());
+        }
+    }
+}
+
+impl Shared {
+    /// Lists names of this node's slots. The page ends before the first slot that could not be read.
+    pub(in crate::entry) async fn scan(&self, scan: &Scan, deadline: Deadline) -> Names {
+        let mut pages = Vec::new();
+        for (shard, port) in self.ports.iter().enumerate() {
+            let mut part = scan.clone();
+            part.slots
+                .retain(|slot| self.shard_of(*slot) == Some(shard));
+            let Some(first) = part.slots.first().copied() else {
+                continue;
+            };
+            let (reply, page) = oneshot::channel();
+            let message = Box::new(ExtensionMsg::Scan(part, reply));
+            // A message that is not sent drops its reply, which ends the page below.
+            let _ = port.request(0).and_then(|it| port.try_send(it, message));
+            pages.push((first, page));
+        }
+        let mut names = Names::before(u64::MAX);
+        for (first, page) in pages {
+            let left = self.links.clock.remaining(deadline);
+            match tokio::time::timeout(left, page).await {
+                Ok(Ok(page)) => names.merge(page, scan.count),
+                _ => names.end_at(u64::from(first) << SLOT_SHIFT),
+            }
+        }
+        names
+    }
+}
+
+impl ShardExtension {
+    pub(super) fn scan(&mut self, scan: &Scan, world: &mut GuestWorld<'_>) -> Names {
+        let mut names = Names::before(u64::MAX);
+        if self.roll.retired.contains(&scan.domain.tag()) {
+            return names;
+        }
+        let (prefix, now) = (scan.domain.domain.as_slice(), world.now);
+        let seed = xxh3_64(prefix);
+        for slot in scan.slots.iter().copied() {
+            let first = u64::from(slot) << SLOT_SHIFT;
+            self.hear_of(slot, world);
+            if first >= names.until || !self.serves(slot) {
+                names.end_at(first);
+                break;
+            }
+            world.entries.visit(EntryBox(slot), prefix, |name, entry| {
+                let position = first | (xxh3_64_with_seed(name, seed) >> (u64::BITS - SLOT_SHIFT));
+                if position >= scan.from && entry.expires.is_none_or(|at| at > now) {
+                    names.add(position, name, scan.count);
+                }
+            });
+        }
+        // As for any read, the tenure is checked afterwards.
+        if !self.shared.links.tenure.is_held() {
+            names.end_at(0);
+        }
+        names
+    }
+}

@@ -1,0 +1,86 @@
+//! Hands the requests of a pipeline window to each shard in one message, under one permit.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::oneshot::{self, Receiver, Sender};
+use ultrakv_actors::{Deadline, GuestPermit};
+use ultrakv_cache::Now;
+use ultrakv_cluster_protocol::replica::{Answer, Op, Request};
+use ultrakv_cluster_transport::trace;
+
+use super::{ExtensionMsg, ShardExtension};
+use crate::entry::EntryAck;
+use crate::entry::host::Shared;
+
+/// One shard's part of a window.
+pub(in crate::entry::host) struct Window {
+    requests: Vec<(u16, Request, Sender<Answer>)>,
+    ack: EntryAck,
+    deadline: Deadline,
+    is_for_a_client: bool,
+}
+
+impl Shared {
+    /// Submits requests, each with its slot and the caller's tag. Returns each tag with the receiver of its answer, or with `None`
+    /// if the request was not submitted.
+    pub(in crate::entry) fn ask_window<T>(
+        &self,
+        mut calls: Vec<(u16, Request, T)>,
+        ack: EntryAck,
+        deadline: Deadline,
+    ) -> Vec<(T, Option<Receiver<Answer>>)> {
+        let mut sent = Vec::with_capacity(calls.len());
+        let lacks_log = ack == EntryAck::Disk && self.log.get().is_none();
+        while let Some(shard) = calls.first().map(|call| self.shard_of(call.0)) {
+            let (first, mut bytes) = (sent.len(), 0_usize);
+            let mut requests = Vec::with_capacity(calls.len());
+            for (slot, request, tag) in calls.extract_if(.., |call| self.shard_of(call.0) == shard)
+            {
+                let (reply, answer) = oneshot::channel();
+                bytes = bytes.saturating_add(request.op.payload_bytes());
+                requests.push((slot, request, reply));
+                sent.push((tag, Some(answer)));
+            }
+            let message = Box::new(ExtensionMsg::Window(Window {
+                requests,
+                ack,
+                deadline,
+                is_for_a_client: trace::is_for_a_client(),
+            }));
+            let port = shard.and_then(|shard| self.ports.get(shard));
+            let is_sent = port.filter(|_| !lacks_log).is_some_and(|port| {
+                let permit = port.request(u64::try_from(bytes).unwrap_or(u64::MAX));
+                permit.and_then(|it| port.try_send(it, message)).is_ok()
+            });
+            if !is_sent {
+                for (_, answer) in sent.iter_mut().skip(first) {
+                    *answer = None;
+                }
+            }
+        }
+        sent
+    }
+}
+
+impl ShardExtension {
+    /// Adds a window's requests to those of their slots, and returns how many of them are for clients.
+    pub(super) fn admit_window(
+        &mut self,
+        window: Window,
+        permit: &GuestPermit,
+        by_slot: &mut BTreeMap<u16, Vec<Request>>,
+        now: Now,
+    ) -> usize {
+        let clients = usize::from(window.is_for_a_client) * window.requests.len();
+        for (slot, request, reply) in window.requests {
+            let admitted = self.admit((request, window.deadline), reply, permit.clone(), now);
+            if let Some(request) = admitted {
+                if window.ack == EntryAck::Disk && request.op != Op::Get {
+                    self.logging.required.insert(request.ticket);
+                }
+                by_slot.entry(slot).or_default().push(request);
+            }
+        }
+        clients
+    }
+}

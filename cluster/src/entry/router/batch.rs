@@ -1,0 +1,171 @@
+//! Pipeline windows: many independent calls at once.
+//!
+//! Calls for this node's slots reach each shard in one message and share one timer. Calls for other owners, and those that must
+//! be retried, take the path of a single request, concurrently.
+
+use std::fmt;
+use std::pin::pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::{join, join_all};
+use ultrakv_actors::{Deadline, Domain, RequestError};
+use ultrakv_cache::entry_slot;
+use ultrakv_cluster_protocol::replica::{Key, OnlyIf, Op, Request};
+
+use super::{Concluded, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome, concluded};
+
+/// One call of a batch.
+#[derive(Clone)]
+pub enum EntryCall {
+    /// Reads the entry.
+    Get,
+    /// Writes it.
+    Put {
+        /// Its bytes.
+        value: Bytes,
+        /// How it is kept.
+        options: EntryOptions,
+    },
+    /// Deletes it.
+    Delete {
+        /// The condition.
+        only_if: OnlyIf,
+    },
+}
+
+impl EntryCall {
+    fn op(&self) -> Op {
+        match self {
+            Self::Get => Op::Get,
+            Self::Put { value, options } => Op::Put {
+                value: Arc::from(&**value),
+                class: options.class,
+                ttl_ms: options.ttl_ms,
+                only_if: options.only_if,
+            },
+            Self::Delete { only_if } => Op::Delete { only_if: *only_if },
+        }
+    }
+}
+
+impl fmt::Debug for EntryCall {
+    /// Sizes only: entries are users' data.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.op())
+    }
+}
+
+/// The result of one call of a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EntryReply {
+    /// What a read found.
+    Found(Option<EntryFound>),
+    /// The version that a put wrote.
+    Written(u64),
+    /// Whether a delete found an entry.
+    Deleted(bool),
+}
+
+/// A call and its index in the batch.
+type Call = (usize, Key, Op);
+type Ended = (usize, Result<Outcome, EntryError>);
+
+impl EntryRouter {
+    /// Runs calls about distinct names of any slots, in no particular order. Returns one result for each call, in the calls' order.
+    pub async fn batch(
+        &self,
+        domain: &Domain,
+        calls: Vec<(Bytes, EntryCall)>,
+        deadline: Deadline,
+    ) -> Vec<Result<EntryReply, EntryError>> {
+        let inner = &*self.inner;
+        let watch = inner.clock.stopwatch();
+        let domain = Key::of(domain, &[]).domain;
+        let (mut local, mut others) = (Vec::with_capacity(calls.len()), Vec::new());
+        for (index, (name, call)) in calls.iter().enumerate() {
+            let (slot, op) = (entry_slot(name), call.op());
+            let key = Key {
+                domain,
+                name: Arc::from(&**name),
+            };
+            let word = inner.shared.words.get(slot);
+            let word = word.filter(|word| {
+                word.ownership.owner().is_some_and(|it| it.node == inner.me)
+                    && !inner.lacks_disk(slot, &op, self.ack)
+            });
+            if let Some(word) = word {
+                let request = Request {
+                    ticket: 0,
+                    epoch: word.ownership.epoch,
+                    key: key.clone(),
+                    op: op.clone(),
+                };
+                local.push((slot, request, (index, key, op)));
+            } else {
+                others.push((index, key, op));
+            }
+        }
+        let both = join(
+            self.ask_here(local, deadline),
+            self.ask_each(others, deadline),
+        );
+        let (mut ended, more) = both.await;
+        ended.extend(more);
+        ended.sort_unstable_by_key(|(index, _)| *index);
+        let (elapsed, seconds) = (watch.elapsed(), &inner.seconds);
+        let replies = ended
+            .into_iter()
+            .zip(calls)
+            .map(|((_, outcome), (_, call))| {
+                let (histogram, reply) = match (outcome?, call) {
+                    (Outcome::Found(found), _) => {
+                        (&seconds.get, EntryReply::Found(found.map(EntryFound::from)))
+                    }
+                    (Outcome::Done { existed, .. }, EntryCall::Delete { .. }) => {
+                        (&seconds.delete, EntryReply::Deleted(existed))
+                    }
+                    (Outcome::Done { version, .. }, _) => {
+                        (&seconds.put, EntryReply::Written(version.0))
+                    }
+                };
+                histogram.record(elapsed);
+                Ok::<EntryReply, EntryError>(reply)
+            });
+        replies.collect()
+    }
+
+    async fn ask_here(&self, calls: Vec<(u16, Request, Call)>, deadline: Deadline) -> Vec<Ended> {
+        let (mut ended, mut again) = (Vec::with_capacity(calls.len()), Vec::new());
+        let sent = self.inner.shared.ask_window(calls, self.ack, deadline);
+        let mut late = pin!(tokio::time::sleep(self.inner.clock.remaining(deadline)));
+        for (call, receiver) in sent {
+            let Some(receiver) = receiver else {
+                again.push(call);
+                continue;
+            };
+            let answer = tokio::select! {
+                biased;
+                answer = receiver => answer.map_err(|_| RequestError::Stopped),
+                () = late.as_mut() => Err(RequestError::Deadline),
+            };
+            match answer.map(concluded) {
+                Ok(Concluded::Yes(outcome)) => ended.push((call.0, outcome)),
+                Err(error) if call.2 != Op::Get => {
+                    ended.push((call.0, Err(EntryError::OutcomeUnknown(error))));
+                }
+                Ok(Concluded::Moved(_) | Concluded::Again(_)) | Err(_) => again.push(call),
+            }
+        }
+        ended.extend(self.ask_each(again, deadline).await);
+        ended
+    }
+
+    async fn ask_each(&self, calls: Vec<Call>, deadline: Deadline) -> Vec<Ended> {
+        let mut asked = Vec::with_capacity(calls.len());
+        for (index, key, op) in calls {
+            asked.push(async move { (index, self.ask(key, op, deadline).await) });
+        }
+        join_all(asked).await
+    }
+}

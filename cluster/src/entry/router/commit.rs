@@ -1,0 +1,142 @@
+//! Commits: optimistic transactions on the entries of one slot, which the slot's owner decides.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use ultrakv_actors::{Deadline, Domain};
+use ultrakv_cache::{EntryClass, entry_slot};
+use ultrakv_cluster_protocol::replica::{Change, GROUPS_SINCE, Key, OnlyIf, Op, Step};
+
+use super::{EntryAck, EntryError, EntryRefusal, EntryRouter};
+
+/// What a commit does to one entry.
+#[derive(Clone)]
+pub enum EntryChange {
+    /// Nothing: the entry is only checked.
+    Keep,
+    /// Writes it.
+    Put {
+        /// Its bytes.
+        value: Bytes,
+        /// Whether it may be evicted.
+        class: EntryClass,
+        /// Milliseconds to live; none for no limit.
+        ttl_ms: Option<u64>,
+    },
+    /// Deletes it.
+    Delete,
+}
+
+/// One entry of a commit.
+#[derive(Clone)]
+pub struct EntryStep {
+    /// The entry's name.
+    pub name: Bytes,
+    /// The version that the entry must have; `None` if it must be absent.
+    pub expected: Option<u64>,
+    /// What happens to it.
+    pub change: EntryChange,
+}
+
+impl EntryChange {
+    fn change(&self) -> Option<Change> {
+        match self {
+            Self::Keep => None,
+            Self::Put {
+                value,
+                class,
+                ttl_ms,
+            } => Some(Change::Put {
+                value: Arc::from(&**value),
+                class: *class,
+                ttl_ms: *ttl_ms,
+            }),
+            Self::Delete => Some(Change::Delete),
+        }
+    }
+}
+
+impl fmt::Debug for EntryChange {
+    /// Sizes only: entries are users' data.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.change())
+    }
+}
+
+impl fmt::Debug for EntryStep {
+    /// Sizes only: names are users' data.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "EntryStep({:?}, {:?})", self.expected, self.change)
+    }
+}
+
+/// The request for some steps. A single change is a conditional write, which older owners understand too.
+fn op_of(steps: Vec<Step>) -> Op {
+    let [step] = steps.as_slice() else {
+        return Op::Commit(steps);
+    };
+    let only_if = step.only_if;
+    match step.change.clone() {
+        Some(Change::Put {
+            value,
+            class,
+            ttl_ms,
+        }) => Op::Put {
+            value,
+            class,
+            ttl_ms,
+            only_if,
+        },
+        Some(Change::Delete) => Op::Delete { only_if },
+        _ => Op::Commit(steps),
+    }
+}
+
+impl EntryRouter {
+    /// Checks and changes distinct names of one slot, all or none. Without a change it is a linearizable read of their versions.
+    ///
+    /// # Errors
+    /// [`EntryError::Conflict`] if a check fails; [`EntryRefusal::TooLarge`] for steps that exceed the limits or span slots;
+    /// [`EntryError::Unavailable`] for several changes until every member is upgraded; otherwise as [`EntryRouter::put`].
+    pub async fn commit(
+        &self,
+        domain: &Domain,
+        steps: Vec<EntryStep>,
+        deadline: Deadline,
+    ) -> Result<(), EntryError> {
+        let Some(key) = steps.first().map(|step| Key::of(domain, &step.name)) else {
+            return Ok(());
+        };
+        let slot = entry_slot(&key.name);
+        let steps: Vec<Step> = steps
+            .into_iter()
+            .map(|step| Step {
+                key: Key {
+                    domain: key.domain,
+                    name: Arc::from(&*step.name),
+                },
+                only_if: step.expected.map_or(OnlyIf::Absent, OnlyIf::Version),
+                change: step.change.change(),
+            })
+            .collect();
+        if !Step::fit(&steps) || steps.iter().any(|step| entry_slot(&step.key.name) != slot) {
+            return Err(EntryRefusal::TooLarge.into());
+        }
+        let changes = steps.iter().filter(|step| step.change.is_some()).count();
+        if changes > 1 && self.inner.shared.view.load().version() < GROUPS_SINCE {
+            return Err(EntryError::Unavailable);
+        }
+        // A check alone waits for no disk, and has no outcome to be in doubt about.
+        let router = self.with_ack(if changes == 0 {
+            EntryAck::All
+        } else {
+            self.ack
+        });
+        match router.write(key, op_of(steps), deadline).await {
+            Ok(_) => Ok(()),
+            Err(EntryError::OutcomeUnknown(_)) if changes == 0 => Err(EntryError::Unavailable),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Queries about more than one slot: the names of a domain's entries, and the RESP addresses of the slots' owners.
+//!
+//! # Shape
+//! Kind `Entry`; header `{query: true}`; payload: the [`Query`] as MessagePack. The response has kind `Answer` and the same header.
+//! An older node refuses a query as malformed, because its header names no slot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use ultrakv_actors::{Deadline, Domain};
+use ultrakv_cache::SLOT_COUNT;
+use ultrakv_cluster_protocol::replica::Key;
+use ultrakv_cluster_transport::AddressBook as _;
+use ultrakv_cluster_transport::peer::Parcel;
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::Kind;
+
+use super::{EntryError, EntryRouter, WAIT_MS_MAX};
+use crate::entry::host::{Names, SLOT_SHIFT, Scan, packed};
+use crate::handle::ClusterHandle;
+
+/// How long a node may take to answer a query.
+const QUERY_WITHIN: Duration = Duration::from_secs(1);
+
+/// The slots that one call of a scan looks at.
+const SCAN_SLOTS_MAX: u16 = 4_096;
+
+/// A smaller page would cost about as much: every call asks each owner.
+const SCAN_COUNT_MIN: usize = 100;
+
+#[derive(Serialize, Deserialize)]
+struct Head {
+    query: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Query {
+    /// The response is a [`Names`].
+    Scan(Scan),
+    /// The response is the address as text, if there is one.
+    RespAddress,
+}
+
+/// Neighbouring slots with one owner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlotOwner {
+    /// The first slot of the range.
+    pub first: u16,
+    /// The last slot of the range, which belongs to it.
+    pub last: u16,
+    /// The owner. For slots without one it is this node, which routes their requests.
+    pub node: NodeId,
+    /// The owner's RESP address. `None` for this node, and if it is unknown or the owner has no RESP listener.
+    pub address: Option<SocketAddr>,
+}
+
+fn pack(kind: Kind, content: &impl Serialize) -> Option<Parcel> {
+    Parcel::new(kind, &Head { query: true }, packed(content).ok()?).ok()
+}
+
+impl EntryRouter {
+    /// Answers a peer's query; `None` if the parcel is not one.
+    pub(super) async fn serve_query(&self, parcel: &Parcel) -> Option<Parcel> {
+        parcel.header::<Head>().ok()?;
+        let query: Query = rmp_serde::from_slice(&parcel.payload).ok()?;
+        let shared = &self.inner.shared;
+        match query {
+            Query::Scan(scan) => {
+                let deadline = self.inner.clock.deadline(QUERY_WITHIN);
+                let names = shared.scan(&scan, deadline).await;
+                pack(Kind::Answer, &names)
+            }
+            Query::RespAddress => {
+                let address = *shared.resp_address.lock();
+                pack(Kind::Answer, &address.map(|it| it.to_string()))
+            }
+        }
+    }
+
+    /// Asks another node; `None` if it gave no usable response in time.
+    async fn query<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        query: Query,
+        deadline: Deadline,
+    ) -> Option<T> {
+        let deadline = deadline.min(self.inner.clock.deadline(QUERY_WITHIN));
+        let parcel = pack(Kind::Entry, &query)?;
+        let call = self.inner.shared.links.callers.call(node, parcel, deadline);
+        let response = call.await.ok()?;
+        rmp_serde::from_slice(&response.payload).ok()
+    }
+
+    /// As [`ClusterHandle::entry_scan`].
+    pub(crate) async fn scan(
+        &self,
+        domain: &Domain,
+        cursor: u64,
+        count: usize,
+        deadline: Deadline,
+    ) -> Result<(u64, Vec<Bytes>), EntryError> {
+        let (clock, end) = (&self.inner.clock, u64::from(SLOT_COUNT) << SLOT_SHIFT);
+        let patience = Duration::from_millis(self.inner.shared.plan.unserved_ms_max);
+        let give_up = deadline.min(clock.deadline(patience));
+        let scan = Scan {
+            domain: Key::of(domain, &[]),
+            slots: Vec::new(),
+            from: cursor,
+            count: count.max(SCAN_COUNT_MIN),
+        };
+        loop {
+            let names = self.scan_owners(&scan, deadline).await;
+            if names.until > cursor || names.until == end {
+                let found = names.found.into_iter().map(|(_, name)| Bytes::from(name));
+                return Ok((names.until % end, found.collect()));
+            }
+            let wait = Duration::from_millis(WAIT_MS_MAX).min(clock.remaining(give_up));
+            tokio::time::sleep(wait).await;
+            if give_up.passed(clock.now()) {
+                return Err(EntryError::Unavailable);
+            }
+        }
+    }
+
+    /// Asks the owners of the next slots. The page ends before the first slot that could not be read.
+    async fn scan_owners(&self, scan: &Scan, deadline: Deadline) -> Names {
+        let first = u16::try_from(scan.from >> SLOT_SHIFT).unwrap_or(SLOT_COUNT);
+        let mut end = first.saturating_add(SCAN_SLOTS_MAX).min(SLOT_COUNT);
+        let mut parts: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
+        let slots = first..end;
+        for slot in slots {
+            let word = self.inner.shared.words.get(slot);
+            let Some(owner) = word.and_then(|word| word.ownership.owner()) else {
+                end = slot;
+                break;
+            };
+            parts.entry(owner.node).or_default().push(slot);
+        }
+        let mut asked = Vec::with_capacity(parts.len());
+        for (node, slots) in parts {
+            let start = u64::from(slots.first().copied().unwrap_or(0)) << SLOT_SHIFT;
+            let part = Scan {
+                slots,
+                ..scan.clone()
+            };
+            asked.push(async move {
+                if node == self.inner.me {
+                    return self.inner.shared.scan(&part, deadline).await;
+                }
+                let page = self.query::<Names>(node, Query::Scan(part), deadline).await;
+                page.unwrap_or(Names::before(start))
+            });
+        }
+        let mut names = Names::before(u64::from(end) << SLOT_SHIFT);
+        for page in join_all(asked).await {
+            names.merge(page, scan.count);
+        }
+        names
+    }
+}
+
+impl ClusterHandle {
+    /// The next cursor, and some names of the domain's entries on all nodes. Cursor 0 starts and ends a scan, and `count` is a hint.
+    /// A name that exists throughout a scan is returned exactly once.
+    ///
+    /// # Errors
+    /// [`EntryError::Unavailable`] if the slot at the cursor cannot be read. The cursor stays valid.
+    pub async fn entry_scan(
+        &self,
+        domain: &Domain,
+        cursor: u64,
+        count: usize,
+        deadline: Deadline,
+    ) -> Result<(u64, Vec<Bytes>), EntryError> {
+        self.inner
+            .entries
+            .scan(domain, cursor, count, deadline)
+            .await
+    }
+
+    /// Publishes the address of this node's RESP listener, for [`ClusterHandle::slot_owners`] on other nodes.
+    pub fn set_resp_address(&self, address: SocketAddr) {
+        *self.inner.entries.inner.shared.resp_address.lock() = Some(address);
+    }
+
+    /// The owner of every slot, in order. Each other owner is asked for its RESP address, for a second at most.
+    pub async fn slot_owners(&self, deadline: Deadline) -> Vec<SlotOwner> {
+        let me = self.node_id();
+        let mut owners: Vec<SlotOwner> = Vec::new();
+        let mut nodes = BTreeSet::new();
+        for range in self.slots().ranges {
+            let node = range.owner.unwrap_or(me);
+            nodes.insert(node);
+            match owners.last_mut() {
+                Some(previous) if previous.node == node => previous.last = range.last,
+                _ => owners.push(SlotOwner {
+                    first: range.first,
+                    last: range.last,
+                    node,
+                    address: None,
+                }),
+            }
+        }
+        nodes.remove(&me);
+        let mut asked = Vec::with_capacity(nodes.len());
+        for node in nodes {
+            asked.push(async move { (node, self.resp_address_of(node, deadline).await) });
+        }
+        let addresses: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
+        for owner in &mut owners {
+            owner.address = addresses.get(&owner.node).copied().flatten();
+        }
+        owners
+    }
+
+    async fn resp_address_of(&self, node: NodeId, deadline: Deadline) -> Option<SocketAddr> {
+        let entries = &self.inner.entries;
+        let told = entries.query::<Option<String>>(node, Query::RespAddress, deadline);
+        let mut address: SocketAddr = told.await.flatten()?.parse().ok()?;
+        if address.ip().is_unspecified() {
+            let known = self.inner.directed.control.addresses(node);
+            // A listener on 0.0.0.0 is not reachable over IPv6.
+            let usable = known.iter().find(|it| it.is_ipv4() || address.is_ipv6())?;
+            address.set_ip(usable.ip());
+        }
+        Some(address)
+    }
+}
