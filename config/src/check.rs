@@ -149,6 +149,8 @@ fn check_doors(loaded: &Loaded, problems: &mut Vec<Problem>) {
         ("http.bind".to_owned(), settings.http.bind),
         ("admin.bind".to_owned(), settings.admin.bind),
     ];
+    let resp = settings.resp.bind;
+    doors.extend(resp.map(|bind| ("resp.bind".to_owned(), bind)));
     for (name, service) in &settings.services {
         let key = format!("services.{name}.port");
         match (service.port, &service.profile) {
@@ -181,6 +183,7 @@ fn check_doors(loaded: &Loaded, problems: &mut Vec<Problem>) {
         ("http.bind", http.ip(), http.to_string()),
         ("admin.bind", admin.ip(), admin.to_string()),
     ];
+    listening.extend(resp.map(|bind| ("resp.bind", bind.ip(), bind.to_string())));
     if settings.service_doors.open {
         let host = settings.service_doors.host;
         listening.push(("service_doors.host", host, host.to_string()));

@@ -39,7 +39,7 @@ pub use settings::{
     ADMIN_SERVICE, AuditSettings, AuthSettings, BackupSettings, BinarySettings, BlockEncoding,
     CacheSettings, ClusterSettings, DEFAULT_SERVICE, Devices, DoorSettings, ERROR_PPM_DEFAULT,
     EncodingSettings, KvDtype, LimitSettings, LogFormat, LogSettings, ModelSettings, ModelSource,
-    NodeSettings, OutboundSettings, PersistenceSettings, ProcessSettings, Rung,
+    NodeSettings, OutboundSettings, PersistenceSettings, ProcessSettings, RespSettings, Rung,
     ServiceDoorSettings, ServiceSettings, ServiceStorage, Settings, Strategy, StrategyOptions,
     TargetSettings, TlsSettings, WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
 };

@@ -13,7 +13,7 @@ pub const ADMIN: u16 = 7801;
 pub const CLUSTER: u16 = 7802;
 /// Block bytes between nodes, over TCP; only members of a cluster listen.
 pub const BULK: u16 = 7803;
-/// Reserved for Redis clients; nothing listens here yet.
+/// The usual port of `resp.bind`, the listener for Redis clients, which is off by default.
 pub const RESP: u16 = 7804;
 
 /// The six business services, where their clients have always looked for them. Only a node that is told to open their doors listens

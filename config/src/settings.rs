@@ -22,7 +22,9 @@ mod service;
 
 pub use backup::BackupSettings;
 pub use cluster::ClusterSettings;
-pub use doors::{AuditSettings, AuthSettings, BinarySettings, DoorSettings, TlsSettings};
+pub use doors::{
+    AuditSettings, AuthSettings, BinarySettings, DoorSettings, RespSettings, TlsSettings,
+};
 pub use encoding::{BlockEncoding, ERROR_PPM_DEFAULT, EncodingSettings, Rung, ServiceStorage};
 pub use options::StrategyOptions;
 pub(crate) use options::{millionths, share};
@@ -57,6 +59,8 @@ pub struct Settings {
     pub admin: DoorSettings,
     /// The binary protocol for inference engines.
     pub binary: BinarySettings,
+    /// The listener for Redis clients.
+    pub resp: RespSettings,
     /// The cluster it belongs to.
     pub cluster: ClusterSettings,
     /// How much is cached, where, and what goes first.
@@ -381,6 +385,7 @@ impl Default for Settings {
             http: DoorSettings::plain(ports::loopback(ports::HTTP)),
             admin: DoorSettings::plain(ports::loopback(ports::ADMIN)),
             binary: BinarySettings::default(),
+            resp: RespSettings::default(),
             persistence: PersistenceSettings::default(),
             backup: BackupSettings::default(),
             cluster: ClusterSettings::default(),

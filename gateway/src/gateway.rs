@@ -45,7 +45,7 @@ use ultrakv_gateway_core::stack::Stack;
 use ultrakv_gateway_inference::backend::{Model, Servers};
 use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_inference::stats::{GATHERERS_MAX, StatsSources};
-use ultrakv_gateway_kv::{BinaryProtocol, KvState};
+use ultrakv_gateway_kv::{BinaryProtocol, KvState, RespProtocol};
 use ultrakv_model::Engine;
 
 use crate::admin::quotas;
@@ -77,6 +77,9 @@ const TASKS_LEAVE_TIME: Duration = Duration::from_secs(2);
 /// How often the recorder is swept.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 
+/// The RESP listener in errors, logs and metrics. No service has a name in upper case.
+const RESP: Door = Door::Service("RESP");
+
 /// What the gateway is started with.
 pub struct GatewayParts {
     /// The node whose tree the gateway's actors join.
@@ -97,6 +100,7 @@ pub struct GatewayParts {
 pub struct Gateway {
     http: OpenDoor,
     admin: OpenDoor,
+    resp: Option<OpenDoor>,
     services: BTreeMap<&'static str, OpenDoor>,
     tasks: Tasks,
     webhooks: Option<Webhooks>,
@@ -183,6 +187,9 @@ impl StartError {
     #[must_use]
     pub fn hint(&self) -> String {
         match self {
+            Self::Bind { door, .. } | Self::Exposed { door, .. } if door.name() == RESP.name() => {
+                "set resp.bind to a free port on an address of this machine; any but loopback needs auth.token_file".to_owned()
+            }
             Self::Bind { source, .. } if source.get_ref().is_some_and(|cause| cause.is::<LocalSocketError>()) => {
                 "set binary.socket to an unused path of at most 107 bytes, in a directory that this user can write to".to_owned()
             }
@@ -224,6 +231,7 @@ pub struct HeldDoors {
     http: BoundDoor,
     local: Option<LocalSocket>,
     admin: BoundDoor,
+    resp: Option<BoundDoor>,
     services: Vec<(Door, BoundDoor)>,
     catalogue: Catalogue,
     access: Access,
@@ -281,6 +289,7 @@ pub fn hold(settings: &Settings) -> Result<HeldDoors, StartError> {
     }
     Ok(HeldDoors {
         local: bind_local(settings, http.address())?,
+        resp: bind_resp(settings, &access)?,
         http,
         admin,
         services,
@@ -320,6 +329,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         http,
         local,
         admin,
+        resp,
         services,
         catalogue,
         access,
@@ -342,6 +352,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     let (http_limits, admin_limits) = (&settings.limits, admin_limits(&settings.limits));
     let certificates = Certificates::new(&settings, &cluster, http.tls(), admin.tls());
     let (http, admin) = (listen(Door::Http, http)?, listen(Door::Admin, admin)?);
+    let resp = resp.map(|bound| listen(RESP, bound)).transpose()?;
     let services = services.into_iter();
     let services = services.map(|(door, bound)| Ok((door, listen(door, bound)?)));
     let services = services.collect::<Result<Vec<_>, StartError>>()?;
@@ -414,6 +425,12 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         limits: limits.clone(),
         clock: clock.clone(),
     };
+    let resp = resp.map(|listening| {
+        let address = listening.address();
+        tracing::info!(%address, "the RESP listener is open");
+        let protocol = RespProtocol::new(kv.clone(), gate.clone(), address);
+        listening.open_for(Arc::new(protocol), RespProtocol::FULL, clock.clone())
+    });
     let http = http.with_binary(Arc::new(BinaryProtocol::new(kv.clone(), gate)), local);
     let routes = Routes { app, business, kv };
     let serve = |listening: ListeningDoor, door: Door, limits: Limits| {
@@ -444,6 +461,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     Ok(Gateway {
         http,
         admin,
+        resp,
         services,
         tasks,
         webhooks,
@@ -467,6 +485,12 @@ impl Gateway {
         self.admin.address()
     }
 
+    /// Where the RESP listener is, if there is one.
+    #[must_use]
+    pub fn resp(&self) -> Option<SocketAddr> {
+        self.resp.as_ref().map(OpenDoor::address)
+    }
+
     /// Where the services' own doors listen, by the services' names.
     #[must_use]
     pub fn services(&self) -> BTreeMap<String, SocketAddr> {
@@ -486,7 +510,10 @@ impl Gateway {
     pub async fn shutdown(self, deadline: Deadline) -> bool {
         self.draining.cancel();
         let left = self.clock.remaining(deadline);
-        let services = self.services.values().map(|door| door.close(left));
+        let mut services = Vec::new();
+        for door in self.services.values().chain(&self.resp) {
+            services.push(door.close(left));
+        }
         let (finished, services) = tokio::join!(self.http.close(left), join_all(services));
         let finished = finished && services.into_iter().all(|finished| finished);
         let leave_by = self.clock.deadline(TASKS_LEAVE_TIME);
@@ -596,6 +623,22 @@ fn bind(
         address,
         source,
     })
+}
+
+/// The RESP listener, if it is set. It has the certificates of the main listener.
+fn bind_resp(settings: &Settings, access: &Access) -> Result<Option<BoundDoor>, StartError> {
+    let Some(address) = settings.resp.bind else {
+        return Ok(None);
+    };
+    let listens = DoorSettings {
+        bind: address,
+        ..settings.http.clone()
+    };
+    let limits = LimitSettings {
+        connections_max: settings.resp.connections_max,
+        ..settings.limits.clone()
+    };
+    bind(RESP, &listens, access, &limits, OpenConnections::default()).map(Some)
 }
 
 /// The Unix socket, unless it is switched off or the main listener would refuse its clients, which count as loopback.

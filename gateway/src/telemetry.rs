@@ -82,6 +82,11 @@ pub fn describe() {
         Unit::Bytes,
         "Block bytes loaded and stored by the binary protocol."
     );
+    describe_counter!(
+        "ultrakv_resp_commands_total",
+        Unit::Count,
+        "Commands of the Redis protocol."
+    );
     describe_admission();
     describe_tasks();
 }

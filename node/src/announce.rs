@@ -18,6 +18,9 @@ pub(crate) struct Announcement {
     pub(crate) http: SocketAddr,
     /// The admin door.
     pub(crate) admin: SocketAddr,
+    /// The RESP listener.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) resp: Option<SocketAddr>,
     /// The process.
     pub(crate) pid: u32,
     /// The node.
@@ -68,6 +71,7 @@ mod tests {
         let said = Announcement {
             http: "127.0.0.1:1".parse().expect("an address"),
             admin: "127.0.0.1:2".parse().expect("an address"),
+            resp: None,
             pid: 3,
             node_id: None,
             cluster: None,

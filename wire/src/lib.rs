@@ -7,6 +7,7 @@ mod entropy;
 pub mod frame;
 pub mod hex_id;
 mod id;
+pub mod resp;
 
 pub use entropy::{BootId, Entropy, EntropyError};
 pub use id::{DomainTag, Incarnation, NodeId};

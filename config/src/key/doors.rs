@@ -1,4 +1,4 @@
-//! Keys of the `http`, `binary`, `admin`, `auth` and `audit` sections: listeners, authentication and the audit log.
+//! Keys of the `http`, `binary`, `resp`, `admin`, `auth` and `audit` sections: listeners, authentication and the audit log.
 
 use super::ours::{BYTES_MAX, bytes, count, setting};
 use super::{Key, Meaning};
@@ -67,6 +67,24 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Path,
         binary.socket,
         "Path of the Unix socket, for containers that share a volume. Default: a random abstract name."
+    ),
+    setting!(
+        "resp.bind",
+        Kind::Address,
+        resp.bind,
+        "Address of the listener for Redis clients, such as 127.0.0.1:7804; any but loopback requires authentication. Default: off."
+    ),
+    setting!(
+        "resp.advertise",
+        Kind::Address,
+        resp.advertise,
+        "Address where Redis cluster clients reach this node. Default: resp.bind, with the IP address of cluster.advertise in place of a wildcard."
+    ),
+    setting!(
+        "resp.connections_max",
+        count(1 << 20),
+        resp.connections_max,
+        "Most open connections of Redis clients."
     ),
     setting!(
         "admin.bind",

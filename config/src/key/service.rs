@@ -188,6 +188,12 @@ const KEYS: &[ServiceKey] = &[
         ack,
         "Default acknowledgement of entry writes: all (in memory) or disk."
     ),
+    setting!(
+        "resp_values",
+        Kind::Choice(&["entries", "blocks"]),
+        resp_values,
+        "What Redis clients store: entries (default), or blocks for LMCache."
+    ),
 ];
 
 /// All of them.

@@ -85,6 +85,27 @@ impl Default for BinarySettings {
     }
 }
 
+/// The listener for Redis clients, which has the TLS and the allowed networks of the main listener.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RespSettings {
+    /// Where it listens; there is none without it.
+    pub bind: Option<SocketAddr>,
+    /// Where cluster clients reach it; derived from `bind` without it.
+    pub advertise: Option<SocketAddr>,
+    /// Connections that it keeps open, idle ones included.
+    pub connections_max: u32,
+}
+
+impl Default for RespSettings {
+    fn default() -> Self {
+        Self {
+            bind: None,
+            advertise: None,
+            connections_max: 16_384,
+        }
+    }
+}
+
 /// Who may come in.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuthSettings {

@@ -48,6 +48,8 @@ pub struct ServiceSettings {
     pub webhook: Option<String>,
     /// When its writes of entries are acknowledged, by name, where a request does not say.
     pub ack: Option<String>,
+    /// What the values of its Redis clients are, by name; entries without it.
+    pub resp_values: Option<String>,
     /// What it can be asked at a door of its own; nothing for a caller of the other doors.
     pub profile: Option<Arc<Profile>>,
 }

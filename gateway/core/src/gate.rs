@@ -98,6 +98,11 @@ impl Gate {
             tab: self.rates.count_blocks(caller).await?,
         })
     }
+
+    /// Counts requests that ran under the admission of another. What exceeds a rate delays the next admission.
+    pub async fn charge_further(&self, caller: &Caller, requests: u32) {
+        self.rates.charge_blocks(caller, requests).await;
+    }
 }
 
 impl Admitted {

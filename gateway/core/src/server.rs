@@ -177,6 +177,11 @@ impl BoundDoor {
 }
 
 impl ListeningDoor {
+    /// Where it listens.
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Also serves the binary protocol: on the same port, and on `local`.
     #[must_use]
     pub fn with_binary(self, handler: Arc<dyn BinaryHandler>, local: Option<LocalSocket>) -> Self {
@@ -189,6 +194,21 @@ impl ListeningDoor {
 
     /// Starts serving.
     pub fn open(self, router: Router, clock: Clock) -> OpenDoor {
+        self.start(router, None, clock)
+    }
+
+    /// Starts serving only the handler's protocol, and no HTTP. A connection beyond the limit is sent `refusal`.
+    pub fn open_for(
+        self,
+        handler: Arc<dyn BinaryHandler>,
+        refusal: &[u8],
+        clock: Clock,
+    ) -> OpenDoor {
+        self.with_binary(handler, None)
+            .start(Router::new(), Some(refusal), clock)
+    }
+
+    fn start(self, router: Router, refusal: Option<&[u8]>, clock: Clock) -> OpenDoor {
         let door = OpenDoor {
             address: self.address,
             draining: CancellationToken::new(),
@@ -198,11 +218,12 @@ impl ListeningDoor {
         let acceptor = Acceptor {
             places: Arc::new(Semaphore::new(self.plan.connections_max)),
             idle: IdleList::default(),
-            refuser: Refuser::new(self.plan.name),
+            refuser: Refuser::new(self.plan.name, refusal),
             connections: ConnectionPlan {
                 name: self.plan.name,
                 router,
                 binary: self.binary,
+                speaks_http: refusal.is_none(),
                 tls: self.plan.tls.clone(),
                 clock,
                 header_timeout: self.plan.header_timeout,

@@ -4,6 +4,7 @@ mod binary;
 mod blocks;
 mod entries;
 pub mod name;
+mod resp;
 mod upload;
 
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use crate::binary::BinaryProtocol;
 use crate::blocks::HeldLeases;
+pub use crate::resp::RespProtocol;
 use crate::upload::Pools;
 
 /// The state behind the storage APIs; cheap to clone.

@@ -112,6 +112,7 @@ fn announce(arguments: &StartArguments, running: &Running) -> Result<(), Failure
     let said = Announcement {
         http: gateway.http(),
         admin: gateway.admin(),
+        resp: gateway.resp(),
         pid,
         node_id: Some(node_id),
         // Without certificates nobody listens for other nodes.

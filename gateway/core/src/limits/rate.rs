@@ -175,6 +175,17 @@ impl RateGate {
         ByteMeter::open(&self.counting, caller).await
     }
 
+    /// Charges requests for blocks or entries that have already run.
+    pub(crate) async fn charge_blocks(&self, caller: &Caller, requests: u32) {
+        let Some(claim) = self.claim(caller, BLOCK_ROUTES) else {
+            return;
+        };
+        let of_all = self.of_all(&claim.service);
+        for (client, rate) in [claim.first].into_iter().chain(claim.more).chain(of_all) {
+            let _allowance = self.counting.charge(&client, rate, requests).await;
+        }
+    }
+
     /// The same rates at another door.
     pub fn at(&self, door: Door) -> Self {
         Self {

@@ -50,6 +50,8 @@ pub(crate) struct ConnectionPlan {
     pub(crate) router: Router,
     /// None where only HTTP is spoken.
     pub(crate) binary: Option<Arc<dyn BinaryHandler>>,
+    /// False where every connection goes to `binary`.
+    pub(crate) speaks_http: bool,
     /// None where the door speaks plain HTTP.
     pub(crate) tls: Option<Tls>,
     pub(crate) clock: Clock,
@@ -70,14 +72,15 @@ pub(crate) async fn serve(
     let head_by = plan.clock.deadline(plan.header_timeout);
     let Some(tls) = plan.tls.clone() else {
         let mut first = [0];
-        if plan.binary.is_some()
+        if plan.speaks_http
+            && plan.binary.is_some()
             && greet(stream.peek(&mut first), &plan, &activity)
                 .await
                 .is_none()
         {
             return;
         }
-        if first == [MAGIC] {
+        if !plan.speaks_http || first == [MAGIC] {
             let transport = Transport::Network(Box::new(stream));
             return binary::serve(transport, peer.ip(), &plan, activity, head_by).await;
         }
@@ -87,7 +90,7 @@ pub(crate) async fn serve(
         return;
     };
     match greeted {
-        Ok(stream) if stream.get_ref().1.alpn_protocol() == Some(ALPN) => {
+        Ok(stream) if !plan.speaks_http || stream.get_ref().1.alpn_protocol() == Some(ALPN) => {
             let transport = Transport::Network(Box::new(stream));
             binary::serve(transport, peer.ip(), &plan, activity, head_by).await;
         }

@@ -26,9 +26,13 @@ pub(crate) struct Refuser {
 }
 
 impl Refuser {
-    pub(crate) fn new(door: &'static str) -> Self {
+    /// Sends `other` in place of the 503, on a listener that does not speak HTTP.
+    pub(crate) fn new(door: &'static str, other: Option<&[u8]>) -> Self {
         Self {
-            answer: answer(door).into_bytes().into(),
+            answer: match other {
+                Some(bytes) => Arc::from(bytes),
+                None => answer(door).into_bytes().into(),
+            },
             courtesy: Arc::new(Semaphore::new(REFUSALS_MAX)),
         }
     }

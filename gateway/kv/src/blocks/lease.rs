@@ -24,7 +24,7 @@ const LEASED_BLOCKS_MAX: usize = 16 * BATCH_BLOCKS_MAX;
 
 /// The name of a lease. Drawn at random, so that nobody ends another's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LeaseName(Uuid);
+pub(crate) struct LeaseName(Uuid);
 
 impl fmt::Display for LeaseName {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -70,7 +70,7 @@ impl HeldLeases {
     }
 
     /// Holds blocks until that time.
-    pub(super) fn hold(
+    pub(crate) fn hold(
         &self,
         service: &str,
         blocks: Vec<LeasedBlock>,

@@ -139,6 +139,7 @@ impl DemoNode {
             announced: Announcement {
                 http: nowhere,
                 admin: nowhere,
+                resp: None,
                 pid: child.id(),
                 node_id: None,
                 cluster: None,

@@ -1,0 +1,207 @@
+//! Values as named blocks, the same as those of the HTTP block routes.
+//!
+//! LMCache cannot parse an error, so a cache that is full or busy answers like one that has evicted the block.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
+use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
+use ultrakv_cluster::block::Ack;
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_wire::resp::Reply;
+
+use super::batch::combine;
+use super::command::Command;
+use super::connection::Connection;
+use super::error::{failed, unsupported};
+use super::keyspace::check_flush;
+use super::memory::Budget;
+use super::options::{Condition, Options};
+use super::strings::flag;
+use super::transaction::ttl_ms;
+use super::{Outcome, Scope};
+use crate::blocks::{check_block, verify};
+use crate::name;
+use crate::upload::{Source, Upload};
+
+/// How long a block that `EXISTS` reported is protected from eviction.
+const LEASE_MS: u32 = 2_000;
+
+pub(super) const PLACE: &str = "with resp_values: blocks";
+
+pub(super) async fn run(
+    scope: &Scope<'_>,
+    command: &Command,
+    service: &str,
+    budget: &mut Budget,
+) -> Outcome {
+    let (name, arguments) = (command.name, command.arguments());
+    let (cluster, now_ms) = (&scope.shared.state.cluster, scope.now_ms());
+    if let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? {
+        if options.condition != Condition::Always || options.returns_old {
+            return Err(unsupported(name, "with a condition or GET on blocks"));
+        }
+        return set(scope, key, value, ttl_ms(options.expires, now_ms)).await;
+    }
+    let mut replies = Vec::new();
+    match name {
+        "get" | "mget" => {
+            for key in arguments {
+                replies.push(get(scope, key, budget).await?);
+            }
+        }
+        "exists" => {
+            for key in arguments {
+                replies.push(flag(exists(scope, key, service).await?));
+            }
+        }
+        "del" | "unlink" => {
+            for key in arguments {
+                let addresses = [name::address(&scope.domain, key)];
+                let removed = cluster.remove(&scope.domain, &addresses, scope.deadline);
+                replies.push(flag(removed.await.map_err(failed)? > 0));
+            }
+        }
+        "flushdb" | "flushall" => {
+            check_flush(arguments)?;
+            let purged = cluster.purge(service, scope.deadline).await;
+            return purged.map(|_report| Reply::OK).map_err(failed);
+        }
+        _ => return Err(unsupported(name, PLACE)),
+    }
+    Ok(combine(name, replies))
+}
+
+async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
+    let (cluster, address) = (
+        &scope.shared.state.cluster,
+        name::address(&scope.domain, key),
+    );
+    let addresses = [address];
+    let found = cluster.lend(&scope.domain, &addresses, true, scope.deadline);
+    let block = match found.await {
+        Ok(mut found) => found.pop().flatten(),
+        Err(RequestError::Busy) => None,
+        Err(error) => return Err(failed(error)),
+    };
+    let Some(block) = block else {
+        return Ok(Reply::Null);
+    };
+    if !verify(&address.key, &block, ignore).await {
+        return Ok(Reply::Null);
+    }
+    let reply = budget.hold(Reply::Pieces(block.extents));
+    Ok(reply.unwrap_or(Reply::Null))
+}
+
+const fn ignore(_chunk: &[u8]) {}
+
+async fn exists(scope: &Scope<'_>, key: &[u8], service: &str) -> Outcome<bool> {
+    let (state, addresses) = (&scope.shared.state, [name::address(&scope.domain, key)]);
+    let (cluster, lease_ms) = (
+        &state.cluster,
+        LEASE_MS.min(state.settings.cache.lease_ms_max),
+    );
+    let found = cluster.exists(&scope.domain, &addresses, Some(lease_ms), scope.deadline);
+    let found = match found.await {
+        Ok(found) => found,
+        Err(RequestError::Busy) => return Ok(false),
+        Err(error) => return Err(failed(error)),
+    };
+    let is_present = found.prefix_blocks() > 0;
+    if !found.held.is_empty() {
+        let lease = Duration::from_millis(u64::from(lease_ms));
+        let until = state.clock.deadline(lease);
+        // Past the limit on leases the block is still there, only unprotected.
+        let _full = scope.shared.leases.hold(service, found.held, until);
+    }
+    Ok(is_present)
+}
+
+/// A value that has arrived whole.
+struct Buffered(Bytes);
+
+impl Source for Buffered {
+    fn poll_read(
+        &mut self,
+        _context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<usize, Problem>> {
+        let length = buffer.len().min(self.0.len());
+        self.0.copy_to_slice(buffer.split_at_mut(length).0);
+        Poll::Ready(Ok(length))
+    }
+}
+
+async fn set(scope: &Scope<'_>, key: &[u8], value: &Bytes, ttl_ms: Option<u64>) -> Outcome {
+    if let Some(mut upload) = begin(scope, key, value.len(), ttl_ms).await? {
+        let mut source = Buffered(value.clone());
+        let stall = scope.shared.state.settings.limits.header_timeout;
+        let received = upload.receive(&mut source, false, stall).await;
+        received.map_err(failed)?;
+        commit(upload).await?;
+    }
+    Ok(Reply::OK)
+}
+
+/// `SET` of a value that is still arriving: it goes from the socket into the cache's pages.
+pub(super) async fn stream(
+    scope: &Scope<'_>,
+    key: &[u8],
+    length: usize,
+    connection: &mut Connection<'_>,
+) -> Outcome {
+    name::check(key, "key").map_err(failed)?;
+    let Some(mut upload) = begin(scope, key, length, None).await? else {
+        connection.end_value(length).await.map_err(failed)?;
+        return Ok(Reply::OK);
+    };
+    let stall = scope.shared.state.settings.limits.header_timeout;
+    let received = upload.receive(&mut *connection, false, stall).await;
+    received.map_err(failed)?;
+    let ended = upload.wait_for(connection.end_value(0)).await;
+    ended.map_err(failed)?;
+    commit(upload).await?;
+    Ok(Reply::OK)
+}
+
+/// None if the cache declines the block.
+async fn begin<'a>(
+    scope: &'a Scope<'_>,
+    key: &[u8],
+    length: usize,
+    ttl_ms: Option<u64>,
+) -> Outcome<Option<Upload<'a>>> {
+    let (state, domain) = (&scope.shared.state, &scope.domain);
+    let length = u64::try_from(length).unwrap_or(u64::MAX);
+    let tokens = state.settings.cache.block_tokens;
+    check_block(length, tokens, state.cluster.cache().block_bytes_max()).map_err(failed)?;
+    let put = BlockPut {
+        address: name::address(domain, key),
+        parent: None,
+        depth: 0,
+        header: BlockHeader::unsealed(BlockLayout::OPAQUE, tokens, length),
+        payload: Bytes::new(),
+        pin: Pin::None,
+        ttl_ms,
+    };
+    let begun = Upload::begin(state, domain, put, Ack::One, scope.deadline).await;
+    unless_declined(begun)
+}
+
+async fn commit(upload: Upload<'_>) -> Outcome<Option<Stored>> {
+    unless_declined(upload.commit().await)
+}
+
+fn unless_declined<T>(result: Result<T, PutError>) -> Outcome<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(
+            PutError::Refused(PutRefusal::NoRoom | PutRefusal::Quota)
+            | PutError::Request(RequestError::Busy),
+        ) => Ok(None),
+        Err(error) => Err(failed(error)),
+    }
+}

@@ -1,0 +1,253 @@
+//! The socket of a Redis client, with its buffers and timeouts. An idle connection holds almost no memory.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _, ReadBuf};
+use tokio::time::{Sleep, sleep, timeout};
+use ultrakv_actors::clock::Deadline;
+use ultrakv_gateway_core::limits::body_too_slow;
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gateway_core::server::{Client, InProgress, Stream};
+use ultrakv_wire::resp::{Output, Parser, Reply};
+
+use super::memory::Budget;
+use super::{Outcome, Shared};
+use crate::upload::Source;
+
+/// The read buffer of an active and of an idle connection.
+const READ_BYTES: usize = 16 << 10;
+const IDLE_READ_BYTES: usize = 256;
+/// The most pieces in one write.
+const SLICES_MAX: usize = 256;
+/// How long one mark as busy serves. Marking each window would cost a wake-up and a lock that all connections share.
+const BUSY_TIME: Duration = Duration::from_millis(100);
+/// How long a closing connection is read on, so that a reset does not overtake the last reply.
+const CLOSE_TIME: Duration = Duration::from_secs(2);
+
+/// While it exists, the listener neither evicts the connection nor closes it for a shutdown.
+struct Busy {
+    _in_progress: InProgress,
+    until: Deadline,
+    timer: Pin<Box<Sleep>>,
+}
+
+pub(super) struct Connection<'a> {
+    shared: &'a Shared,
+    stream: Box<dyn Stream>,
+    client: Client,
+    busy: Option<Busy>,
+    pub(super) parser: Parser,
+    pub(super) input: BytesMut,
+    input_budget: Budget,
+    /// Whether the client has closed its side.
+    has_ended: bool,
+    pub(super) output: Output,
+    pub(super) is_resp3: bool,
+}
+
+impl<'a> Connection<'a> {
+    pub(super) fn new(shared: &'a Shared, stream: Box<dyn Stream>, client: Client) -> Self {
+        Self {
+            shared,
+            stream,
+            client,
+            busy: None,
+            parser: Parser::default(),
+            input: BytesMut::new(),
+            input_budget: Budget::new(&shared.buffer_bytes),
+            has_ended: false,
+            output: Output::default(),
+            is_resp3: false,
+        }
+    }
+
+    pub(super) fn reply(&mut self, reply: Reply) {
+        self.output.push(reply, self.is_resp3);
+    }
+
+    /// Lets the connection stay open while idle. Until then it has only `limits.header_timeout`.
+    pub(super) fn keep_open(&self) {
+        self.client.keep_open(true);
+        drop(self.client.begin(Deadline::NEVER));
+    }
+
+    pub(super) fn mark_busy(&mut self) {
+        if self.busy.is_none() {
+            let state = &self.shared.state;
+            let deadline = state.clock.deadline(state.settings.limits.request_timeout);
+            self.busy = Some(Busy {
+                _in_progress: self.client.begin(deadline),
+                until: state.clock.deadline(BUSY_TIME),
+                timer: Box::pin(sleep(BUSY_TIME)),
+            });
+        }
+    }
+
+    /// Ends a mark that has served its time, so that a shutdown can close the connection between two windows.
+    pub(super) async fn end_window(&mut self) {
+        let now = self.shared.state.clock.now();
+        if self
+            .busy
+            .as_ref()
+            .is_some_and(|busy| busy.until.passed(now))
+        {
+            self.busy = None;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Reads more input; false if the connection must end.
+    pub(super) async fn receive(&mut self) -> bool {
+        loop {
+            if self.input.is_empty() && (self.input_budget.clear() || self.busy.is_none()) {
+                (self.input, self.parser) = (BytesMut::new(), Parser::default());
+                self.output = Output::default();
+            }
+            if let Err(error) = self.reserve() {
+                self.reply(error);
+                return false;
+            }
+            let (is_between_commands, stall) = (self.input.is_empty(), self.stall());
+            let read = self.stream.read_buf(&mut self.input);
+            if !is_between_commands {
+                return matches!(timeout(stall, read).await, Ok(Ok(1..)));
+            }
+            let Some(busy) = &mut self.busy else {
+                return matches!(read.await, Ok(1..));
+            };
+            tokio::select! {
+                biased;
+                length = read => return matches!(length, Ok(1..)),
+                () = busy.timer.as_mut() => {}
+            }
+            self.busy = None;
+        }
+    }
+
+    /// Sends the output; false if the client is gone or has stalled.
+    pub(super) async fn flush(&mut self) -> bool {
+        let stall = self.stall();
+        loop {
+            let progress = timeout(stall, poll_fn(|context| self.poll_progress(context))).await;
+            match progress {
+                Ok(Ok(true)) => return true,
+                Ok(Ok(false)) => {}
+                _ => return false,
+            }
+        }
+    }
+
+    pub(super) async fn close(mut self) {
+        if !self.flush().await {
+            return;
+        }
+        let mut stream = self.stream;
+        let linger = async move {
+            stream.shutdown().await?;
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+        };
+        let _closed_anyway = timeout(CLOSE_TIME, linger).await;
+    }
+
+    /// Discards the last `unread` bytes of a streamed value, and its line end.
+    pub(super) async fn end_value(&mut self, mut unread: usize) -> Result<(), Problem> {
+        loop {
+            let skipped = unread.min(self.input.len());
+            self.input.advance(skipped);
+            unread -= skipped;
+            if self.input.starts_with(b"\r\n") {
+                self.input.advance(2);
+                return Ok(());
+            }
+            if self.input.len() >= 2 {
+                return Err(cut_short());
+            }
+            self.input.reserve(READ_BYTES);
+            let stall = self.stall();
+            match timeout(stall, self.stream.read_buf(&mut self.input)).await {
+                Ok(Ok(1..)) => {}
+                Ok(_) => return Err(cut_short()),
+                Err(_) => return Err(body_too_slow()),
+            }
+        }
+    }
+
+    fn stall(&self) -> Duration {
+        self.shared.state.settings.limits.header_timeout
+    }
+
+    /// Makes room for the next read. The buffer grows with what has arrived, never with what was announced.
+    fn reserve(&mut self) -> Outcome<()> {
+        let length = self.input.len();
+        let wanted = self.busy.as_ref().map_or(IDLE_READ_BYTES, |_| READ_BYTES);
+        if self.input.capacity() - length < wanted / 4 {
+            let more = wanted.max(length);
+            let uncounted = (length + more).saturating_sub(self.input_budget.bytes());
+            self.input_budget.add(uncounted)?;
+            self.input.reserve(more);
+        }
+        Ok(())
+    }
+
+    /// Writes, or else reads ahead: many clients send a whole pipeline before they read a reply. True when all is sent.
+    fn poll_progress(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        if self.output.is_empty() {
+            if Pin::new(&mut self.stream).poll_flush(context)?.is_ready() {
+                return Poll::Ready(Ok(true));
+            }
+        } else {
+            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+            let count = self.output.slices(&mut slices);
+            let stream = Pin::new(&mut self.stream);
+            let written = stream.poll_write_vectored(context, slices.split_at(count).0)?;
+            match written {
+                Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                Poll::Ready(length) => {
+                    self.output.advance(length);
+                    return Poll::Ready(Ok(false));
+                }
+                Poll::Pending => {}
+            }
+        }
+        if self.has_ended || self.busy.is_none() || self.reserve().is_err() {
+            return Poll::Pending;
+        }
+        let read = pin!(self.stream.read_buf(&mut self.input));
+        let length = ready!(read.poll(context))?;
+        self.has_ended = length == 0;
+        Poll::Ready(Ok(false))
+    }
+}
+
+impl Source for Connection<'_> {
+    fn poll_read(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<usize, Problem>> {
+        let buffered = buffer.len().min(self.input.len());
+        if buffered > 0 {
+            self.input.copy_to_slice(buffer.split_at_mut(buffered).0);
+            return Poll::Ready(Ok(buffered));
+        }
+        let mut buffer = ReadBuf::new(buffer);
+        let read = ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer));
+        Poll::Ready(match (read, buffer.filled().len()) {
+            (Ok(()), length @ 1..) => Ok(length),
+            _ => Err(cut_short()),
+        })
+    }
+}
+
+fn cut_short() -> Problem {
+    Problem::bad_request(
+        "value_length",
+        "the value does not have the announced length",
+    )
+    .hint("send the whole value, followed by CRLF")
+}

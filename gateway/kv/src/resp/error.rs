@@ -1,0 +1,66 @@
+//! Error replies: those that Redis clients know by their text, and ours, which carry a stable code and a hint.
+
+use axum::http::StatusCode;
+use bytes::Bytes;
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_wire::resp::Reply;
+
+/// The most bytes of a client's words that an error repeats.
+const SHOWN_BYTES_MAX: usize = 128;
+
+/// One of our errors, as `CLASS code: detail; hint`.
+pub(super) fn failed(problem: impl Into<Problem>) -> Reply {
+    let problem: Problem = problem.into();
+    let class = match (problem.status(), problem.code()) {
+        (StatusCode::UNAUTHORIZED, _) => "NOAUTH",
+        (StatusCode::FORBIDDEN, _) => "NOPERM",
+        (_, "entry_quota_full") => "OOM",
+        _ => "ERR",
+    };
+    let body = problem.body(None);
+    let (code, detail, hint) = (body.code, body.detail, body.hint);
+    Reply::Error(format!("{class} {code}: {detail}; {hint}"))
+}
+
+/// A command that exists, but not in this `place`.
+pub(super) fn unsupported(name: &str, place: &str) -> Reply {
+    let detail = format!("'{name}' is not supported {place}");
+    failed(
+        Problem::bad_request("command_unsupported", detail)
+            .hint("see docs/redis.md for the supported commands"),
+    )
+}
+
+pub(super) fn syntax() -> Reply {
+    Reply::error("syntax error")
+}
+
+pub(super) fn arity(name: &str) -> Reply {
+    Reply::error(format!("wrong number of arguments for '{name}' command"))
+}
+
+pub(super) fn unknown(name: &[u8], arguments: &[Bytes]) -> Reply {
+    let mut listed = String::new();
+    for argument in arguments {
+        let Some(left @ 1..) = SHOWN_BYTES_MAX.checked_sub(listed.len()) else {
+            break;
+        };
+        listed.push('\'');
+        listed.push_str(&shown(argument.get(..left).unwrap_or(argument.as_ref())));
+        listed.push_str("' ");
+    }
+    let name = shown(name);
+    Reply::error(format!(
+        "unknown command '{name}', with args beginning with: {listed}"
+    ))
+}
+
+pub(super) fn unknown_subcommand(command: &str, name: &[u8]) -> Reply {
+    let (command, name) = (command.to_ascii_uppercase(), shown(name));
+    Reply::error(format!("unknown subcommand '{name}'. Try {command} HELP."))
+}
+
+/// The start of a client's word, as text.
+pub(super) fn shown(word: &[u8]) -> String {
+    String::from_utf8_lossy(word.get(..SHOWN_BYTES_MAX).unwrap_or(word)).into_owned()
+}

@@ -1,0 +1,159 @@
+//! Parses numbers, expiry times and the options of `SET` and `GETEX`.
+
+use bytes::Bytes;
+use ultrakv_wire::resp::{Reply, integer};
+
+use super::{Outcome, error};
+
+/// No keyword is longer.
+const KEYWORD_BYTES_MAX: usize = 32;
+
+/// A word in lower case, for matching against keywords.
+pub(super) fn keyword(word: &[u8]) -> String {
+    let bytes = word.iter().take(KEYWORD_BYTES_MAX);
+    bytes
+        .map(|byte| char::from(byte.to_ascii_lowercase()))
+        .collect()
+}
+
+pub(super) fn number(word: &[u8]) -> Outcome<i64> {
+    integer(word).ok_or_else(|| Reply::error("value is not an integer or out of range"))
+}
+
+/// How a time is given.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Unit {
+    pub(super) ms: i64,
+    pub(super) is_absolute: bool,
+}
+
+impl Unit {
+    /// The unit of a command or option that takes or returns a time.
+    pub(super) fn of(name: &str) -> Self {
+        Self {
+            ms: if name.starts_with('p') { 1 } else { 1_000 },
+            is_absolute: name.ends_with("at") || name.ends_with("time"),
+        }
+    }
+
+    /// The time in milliseconds since 1970.
+    pub(super) fn instant(self, time: i64, now_ms: i64, command: &str) -> Outcome<i64> {
+        let base = if self.is_absolute { 0 } else { now_ms };
+        let instant = time.checked_mul(self.ms);
+        let instant = instant.and_then(|ms| ms.checked_add(base));
+        instant.ok_or_else(|| invalid_time(command))
+    }
+
+    /// The same, from a word that must be a positive number.
+    pub(super) fn positive(self, word: &[u8], now_ms: i64, command: &str) -> Outcome<i64> {
+        match number(word)? {
+            time @ 1.. => self.instant(time, now_ms, command),
+            _ => Err(invalid_time(command)),
+        }
+    }
+}
+
+fn invalid_time(command: &str) -> Reply {
+    Reply::error(format!("invalid expire time in '{command}' command"))
+}
+
+/// When `SET` writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Condition<'a> {
+    Always,
+    Absent,
+    Present,
+    Equal(&'a Bytes),
+}
+
+/// The options of `SET` or `GETEX`.
+#[derive(Clone, Copy)]
+pub(super) struct Options<'a> {
+    pub(super) condition: Condition<'a>,
+    /// In milliseconds since 1970.
+    pub(super) expires: Option<i64>,
+    /// `KEEPTTL` for `SET`, and no `PERSIST` or time for `GETEX`.
+    pub(super) keeps_ttl: bool,
+    pub(super) returns_old: bool,
+}
+
+impl<'a> Options<'a> {
+    pub(super) const PLAIN: Self = Self {
+        condition: Condition::Always,
+        expires: None,
+        keeps_ttl: false,
+        returns_old: false,
+    };
+
+    /// The key, value and options of `SET` and of its older forms; none for other commands.
+    pub(super) fn of_set(
+        name: &str,
+        arguments: &'a [Bytes],
+        now_ms: i64,
+    ) -> Outcome<Option<(&'a Bytes, &'a Bytes, Self)>> {
+        let mut options = Self::PLAIN;
+        let (key, value) = match (name, arguments) {
+            ("set", [key, value, rest @ ..]) => {
+                options = Self::parse(name, rest, now_ms)?;
+                (key, value)
+            }
+            ("setex" | "psetex", [key, time, value]) => {
+                options.expires = Some(Unit::of(name).positive(time, now_ms, name)?);
+                (key, value)
+            }
+            ("setnx", [key, value]) => {
+                options.condition = Condition::Absent;
+                (key, value)
+            }
+            ("getset", [key, value]) => {
+                options.returns_old = true;
+                (key, value)
+            }
+            _ => return Ok(None),
+        };
+        Ok(Some((key, value, options)))
+    }
+
+    /// An option may be repeated, but not combined with another of its group.
+    pub(super) fn parse(command: &str, words: &'a [Bytes], now_ms: i64) -> Outcome<Self> {
+        let (mut options, is_set) = (Self::PLAIN, command == "set");
+        let (mut condition, mut expiry) = (None::<String>, None::<String>);
+        let (mut words, mut time) = (words.iter(), None);
+        while let Some(word) = words.next() {
+            let word = keyword(word);
+            let group = match (word.as_str(), is_set) {
+                ("get", true) => {
+                    options.returns_old = true;
+                    continue;
+                }
+                ("nx", true) => {
+                    options.condition = Condition::Absent;
+                    &mut condition
+                }
+                ("xx", true) => {
+                    options.condition = Condition::Present;
+                    &mut condition
+                }
+                ("ifeq", true) if condition.is_none() => {
+                    options.condition = Condition::Equal(words.next().ok_or_else(error::syntax)?);
+                    &mut condition
+                }
+                ("keepttl", true) | ("persist", false) => &mut expiry,
+                ("ex" | "px" | "exat" | "pxat", _) => {
+                    time = Some((Unit::of(&word), words.next().ok_or_else(error::syntax)?));
+                    &mut expiry
+                }
+                _ => return Err(error::syntax()),
+            };
+            if group.as_ref().is_some_and(|earlier| *earlier != word) {
+                return Err(error::syntax());
+            }
+            *group = Some(word);
+        }
+        options.keeps_ttl = expiry.map_or(!is_set, |word| word == "keepttl");
+        if let Some((unit, word)) = time {
+            options.expires = Some(unit.positive(word, now_ms, command)?);
+        }
+        Ok(options)
+    }
+}

@@ -1,0 +1,431 @@
+//! One Redis client: runs its commands a window at a time, with one admission and one write for each window.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::http::StatusCode;
+use bytes::Bytes;
+use tokio::sync::SemaphorePermit;
+use ultrakv_gateway_core::auth::{Caller, Verb};
+use ultrakv_gateway_core::gate::{Admitted, Credential};
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gateway_core::server::{Client, Transport};
+use ultrakv_wire::resp::{Frame, Reply};
+
+use super::batch::{self, Batch, Call};
+use super::command::{self, Access, Command};
+use super::connection::Connection;
+use super::error::{failed, unsupported};
+use super::memory::Budget;
+use super::transaction::{self, Queue, Watched};
+use super::{Outcome, Scope, Shared, blocks, keyspace, server, topology};
+
+/// A window ends after so many commands, or once its replies hold so many bytes.
+const WINDOW_COMMANDS_MAX: u32 = 256;
+const WINDOW_REPLY_BYTES: usize = 256 << 10;
+/// The longest command, and the longest before authentication.
+const COMMAND_BYTES_MAX: usize = 16 << 20;
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
+/// The route of audit records.
+const OPERATION: &str = "resp";
+
+/// The admission of a window.
+struct Pass<'a> {
+    scope: Scope<'a>,
+    caller: Caller,
+    may_write: bool,
+    /// Commands that the rates have not counted yet.
+    uncounted: u32,
+    /// Bytes of arguments.
+    bytes: usize,
+    admitted: Admitted,
+    turn: Option<SemaphorePermit<'a>>,
+}
+
+pub(super) struct Session<'a> {
+    shared: &'a Shared,
+    pub(super) connection: Connection<'a>,
+    pub(super) id: i64,
+    pub(super) name: Option<Bytes>,
+    credential: Credential,
+    pub(super) is_authenticated: bool,
+    has_blocks: bool,
+    acks_disk: bool,
+    pass: Option<Pass<'a>>,
+    batch: Batch,
+    reply_budget: Budget,
+    queue: Option<Queue>,
+    watched: Watched,
+    is_closing: bool,
+}
+
+/// Serves a connection until it ends.
+pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Client) {
+    let Transport::Network(stream) = transport else {
+        return;
+    };
+    let mut session = Session {
+        shared: &shared,
+        id: shared.next_client_id.fetch_add(1, Ordering::Relaxed),
+        name: None,
+        credential: Credential {
+            token: None,
+            service: None,
+            address: client.address,
+        },
+        connection: Connection::new(&shared, stream, client),
+        is_authenticated: false,
+        has_blocks: false,
+        acks_disk: false,
+        pass: None,
+        batch: Batch::default(),
+        reply_budget: Budget::new(&shared.buffer_bytes),
+        queue: None,
+        watched: Watched::new(),
+        is_closing: false,
+    };
+    if shared.gate.access.is_open()
+        && let Err(problem) = session.log_in(session.credential.clone())
+    {
+        session.connection.reply(failed(problem));
+        session.is_closing = true;
+    }
+    let mut needs_input = true;
+    while !session.is_closing && (!needs_input || session.connection.receive().await) {
+        let commands;
+        (commands, needs_input) = session.window().await;
+        if !session.connection.flush().await {
+            return;
+        }
+        if session.reply_budget.clear() {
+            session.connection.output = ultrakv_wire::resp::Output::default();
+        }
+        if commands > 0 {
+            shared.commands.increment(u64::from(commands));
+            session.connection.end_window().await;
+        }
+    }
+    Box::pin(session.connection.close()).await;
+}
+
+impl<'a> Session<'a> {
+    /// Runs the commands that have arrived. Returns how many, and whether the input is used up.
+    async fn window(&mut self) -> (u32, bool) {
+        let (mut commands, mut needs_input) = (0, false);
+        while commands < WINDOW_COMMANDS_MAX
+            && self.reply_budget.bytes() < WINDOW_REPLY_BYTES
+            && !self.is_closing
+        {
+            let connection = &mut self.connection;
+            let bytes_max = if self.is_authenticated {
+                connection.mark_busy();
+                COMMAND_BYTES_MAX
+            } else {
+                UNAUTHENTICATED_BYTES_MAX
+            };
+            let (parser, input) = (&mut connection.parser, &mut connection.input);
+            let frame = parser.parse(input, bytes_max, self.has_blocks);
+            match frame {
+                Ok(Some(Frame::Command(words))) => self.command(words).await,
+                Ok(Some(Frame::LargeSet { key, length })) => {
+                    let outcome = Box::pin(self.stream(&key, length)).await;
+                    self.is_closing = outcome.is_err();
+                    self.connection.reply(outcome.unwrap_or_else(|error| error));
+                }
+                Ok(None) => {
+                    needs_input = true;
+                    break;
+                }
+                Err(error) => {
+                    self.run_batch().await;
+                    let reply = Reply::error(format!("Protocol error: {error}"));
+                    self.connection.reply(reply);
+                    self.is_closing = true;
+                }
+            }
+            commands += 1;
+        }
+        self.run_batch().await;
+        self.settle().await;
+        (commands, needs_input)
+    }
+
+    async fn command(&mut self, words: Vec<Bytes>) {
+        let Some(name) = words.first() else {
+            return;
+        };
+        // A web page can make a browser send commands in the body of an HTTP request.
+        if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
+            self.is_closing = true;
+            return;
+        }
+        let is_exec = name.eq_ignore_ascii_case(b"exec");
+        let reply = match self.dispatch(words).await {
+            Ok(None) => return,
+            Ok(Some(reply)) => reply,
+            Err(error) => {
+                if let Some(queue) = &mut self.queue {
+                    queue.is_aborted = true;
+                }
+                error
+            }
+        };
+        // Only a malformed `EXEC` leaves the transaction open.
+        let reply = if is_exec && self.queue.take().is_some() {
+            self.watched.clear();
+            let text = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
+            Reply::Error(text.to_owned())
+        } else {
+            reply
+        };
+        self.run_batch().await;
+        self.connection.reply(reply);
+    }
+
+    /// The reply; none if the command has joined the batch.
+    async fn dispatch(&mut self, words: Vec<Bytes>) -> Outcome<Option<Reply>> {
+        let command = Command::parse(words)?;
+        if !self.is_authenticated && !matches!(command.name, "auth" | "hello" | "quit") {
+            return Err(Reply::Error("NOAUTH Authentication required.".to_owned()));
+        }
+        if let Some(queue) = &mut self.queue
+            && !matches!(command.name, "exec" | "discard" | "quit")
+        {
+            return queue.push(command).map(Some);
+        }
+        // The rarer commands are boxed, so that their state does not enlarge every connection.
+        if command.access == Access::Local {
+            self.run_batch().await;
+            return Box::pin(self.local(&command)).await.map(Some);
+        }
+        if self.has_blocks && command.name != "cluster" {
+            let outcome = Box::pin(self.on_blocks(&command)).await;
+            // LMCache reads replies of a fixed size, and would wait for the rest of an error forever.
+            self.is_closing =
+                outcome.is_err() && matches!(command.name, "get" | "set" | "exists" | "del");
+            return outcome.map(Some);
+        }
+        let scope = self.admit(std::slice::from_ref(&command), 0).await?;
+        let Some(call) = Call::of(&command, &scope)? else {
+            self.run_batch().await;
+            return Box::pin(self.on_entries(&scope, &command)).await.map(Some);
+        };
+        if let Some(call) = self.batch.push(call) {
+            self.run_batch().await;
+            self.batch.push(call);
+        }
+        Ok(None)
+    }
+
+    async fn run_batch(&mut self) {
+        let Some(pass) = &self.pass else {
+            return;
+        };
+        if !self.batch.is_empty() {
+            let (connection, budget) = (&mut self.connection, &mut self.reply_budget);
+            let mut sink = |reply: Reply| connection.reply(reply);
+            Box::pin(self.batch.run(&pass.scope, budget, &mut sink)).await;
+        }
+    }
+
+    async fn on_entries(&mut self, scope: &Scope<'_>, command: &Command) -> Outcome {
+        let (name, arguments) = (command.name, command.arguments());
+        let budget = &mut self.reply_budget;
+        match name {
+            "mget" | "exists" | "del" | "unlink" => {
+                batch::for_keys(scope, name, arguments, budget).await
+            }
+            "mset" => batch::set_all(scope, command, budget).await,
+            "scan" | "keys" | "dbsize" | "flushdb" | "flushall" => {
+                keyspace::run(scope, command, budget).await
+            }
+            "cluster" => budget.hold(topology::run(scope, arguments).await?),
+            "watch" => transaction::watch(scope, arguments, &mut self.watched).await,
+            _ => {
+                let (commands, watched) = (std::slice::from_ref(command), Watched::new());
+                let replies = transaction::run(scope, commands, &watched, budget).await?;
+                Ok(replies.unwrap_or_default().pop().unwrap_or(Reply::Null))
+            }
+        }
+    }
+
+    async fn on_blocks(&mut self, command: &Command) -> Outcome {
+        let scope = self.admit(std::slice::from_ref(command), 0).await?;
+        let service = self
+            .pass
+            .as_ref()
+            .map_or("", |it| it.caller.service.as_str());
+        blocks::run(&scope, command, service, &mut self.reply_budget).await
+    }
+
+    async fn stream(&mut self, key: &[u8], length: usize) -> Outcome {
+        let scope = self.admit(&[], length).await?;
+        if let Some(pass) = &mut self.pass {
+            // A slow sender must not make others wait.
+            pass.turn = None;
+        }
+        blocks::stream(&scope, key, length, &mut self.connection).await
+    }
+
+    async fn local(&mut self, command: &Command) -> Outcome {
+        let arguments = command.arguments();
+        let reply = match command.name {
+            "auth" => return self.auth(arguments).await,
+            "hello" => return self.hello(arguments).await,
+            "exec" => return self.exec().await,
+            "multi" if self.has_blocks => return Err(unsupported("multi", blocks::PLACE)),
+            "multi" => {
+                self.queue = Some(Queue {
+                    commands: Vec::new(),
+                    is_aborted: false,
+                    budget: Budget::new(&self.shared.buffer_bytes),
+                });
+                Reply::OK
+            }
+            "discard" if self.queue.is_none() => Reply::error("DISCARD without MULTI"),
+            "discard" | "unwatch" => {
+                self.queue = None;
+                self.watched.clear();
+                Reply::OK
+            }
+            "quit" => {
+                self.is_closing = true;
+                Reply::OK
+            }
+            "client" => self.client(arguments)?,
+            "command" => command::describe(arguments)?,
+            "config" => server::config(self.shared, arguments)?,
+            "info" => server::info(self.shared, arguments),
+            _ => server::stateless(command)?,
+        };
+        self.reply_budget.hold(reply)
+    }
+
+    async fn exec(&mut self) -> Outcome {
+        let Some(queue) = self.queue.take() else {
+            return Err(Reply::error("EXEC without MULTI"));
+        };
+        let watched = std::mem::take(&mut self.watched);
+        if queue.is_aborted {
+            let text = "EXECABORT Transaction discarded because of previous errors.";
+            return Err(Reply::Error(text.to_owned()));
+        }
+        let scope = self.admit(&queue.commands, 0).await?;
+        let replies = transaction::run(&scope, &queue.commands, &watched, &mut self.reply_budget);
+        Ok(replies.await?.map_or(Reply::NullArray, Reply::Array))
+    }
+
+    /// Checks the credential and the limits for these commands, or for a `SET` of `streamed_bytes`.
+    async fn admit(&mut self, commands: &[Command], streamed_bytes: usize) -> Outcome<Scope<'a>> {
+        let (mut is_write, mut bytes) = (streamed_bytes > 0, streamed_bytes);
+        for command in commands {
+            is_write |= command.access == Access::Write;
+            bytes += command.words.iter().map(Bytes::len).sum::<usize>();
+        }
+        let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
+        let (shared, verb) = (self.shared, if is_write { Verb::Write } else { Verb::Read });
+        if let Some(pass) = &mut self.pass {
+            if is_write && !pass.may_write {
+                let caller = shared.gate.authorize(&self.credential, verb, OPERATION);
+                pass.caller = caller.map_err(failed)?;
+                pass.may_write = true;
+            }
+            pass.uncounted += count;
+            pass.bytes = pass.bytes.saturating_add(bytes);
+            return Ok(pass.scope);
+        }
+        let (state, turn) = (&shared.state, shared.turns.acquire().await.ok());
+        let caller = shared.gate.authorize(&self.credential, verb, OPERATION);
+        let caller = caller.map_err(failed)?;
+        let admitted = shared.gate.charge(&caller).await.map_err(failed)?;
+        let scope = Scope {
+            shared,
+            entries: if self.acks_disk {
+                &shared.entries_on_disk
+            } else {
+                &shared.entries_in_memory
+            },
+            domain: state
+                .cluster
+                .domain(&caller.service, None)
+                .map_err(failed)?,
+            deadline: state.clock.deadline(state.settings.limits.request_timeout),
+        };
+        self.pass = Some(Pass {
+            scope,
+            caller,
+            may_write: is_write,
+            uncounted: count - 1,
+            bytes,
+            admitted,
+            turn,
+        });
+        Ok(scope)
+    }
+
+    /// Ends the admission, and charges what the window used.
+    async fn settle(&mut self) {
+        let Some(pass) = self.pass.take() else {
+            return;
+        };
+        let bytes = pass.bytes.saturating_add(self.reply_budget.bytes());
+        // A length that was announced and refused is not traffic.
+        if !self.is_closing || !self.has_blocks {
+            pass.admitted.add_bytes(u64::try_from(bytes).unwrap_or(0));
+        }
+        drop(pass.turn);
+        if pass.uncounted > 0 {
+            let gate = &self.shared.gate;
+            gate.charge_further(&pass.caller, pass.uncounted).await;
+        }
+    }
+
+    /// The user names the service, where the token leaves a choice; `default` names none.
+    pub(super) async fn authenticate(&mut self, user: &[u8], token: &[u8]) -> Outcome<()> {
+        let text = "WRONGPASS invalid username-password pair or user is disabled.";
+        let wrong = || Reply::Error(text.to_owned());
+        if user.len() + token.len() > UNAUTHENTICATED_BYTES_MAX {
+            return Err(wrong());
+        }
+        self.settle().await;
+        let user = String::from_utf8_lossy(user).into_owned();
+        let credential = Credential {
+            token: Some(String::from_utf8_lossy(token).into_owned()),
+            service: (user != "default").then_some(user),
+            address: self.credential.address,
+        };
+        self.shared.gate.await_key(&credential).await;
+        match self.log_in(credential) {
+            Ok(()) => Ok(()),
+            Err(problem) if problem.status() == StatusCode::UNAUTHORIZED => Err(wrong()),
+            Err(problem) => Err(failed(problem)),
+        }
+    }
+
+    fn log_in(&mut self, credential: Credential) -> Result<(), Problem> {
+        let shared = self.shared;
+        let caller = shared.gate.authorize(&credential, Verb::Read, OPERATION)?;
+        let service = shared.state.settings.services.get(&caller.service);
+        self.has_blocks = service.is_some_and(|it| it.resp_values.as_deref() == Some("blocks"));
+        self.acks_disk = service.is_some_and(|it| it.ack.as_deref() == Some("disk"));
+        self.credential = credential;
+        self.is_authenticated = true;
+        self.connection.keep_open();
+        Ok(())
+    }
+
+    async fn auth(&mut self, arguments: &[Bytes]) -> Outcome {
+        match arguments {
+            [_] if self.shared.gate.access.is_open() => {
+                return Err(Reply::error(
+                    "AUTH <password> called without any password configured for the default user. \
+                     Are you sure your configuration is correct?",
+                ));
+            }
+            [token] => self.authenticate(b"default", token).await?,
+            [user, token] => self.authenticate(user, token).await?,
+            _ => return Err(super::error::syntax()),
+        }
+        Ok(Reply::OK)
+    }
+}

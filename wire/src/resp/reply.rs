@@ -1,0 +1,171 @@
+//! Encodes replies. Short strings are gathered in one buffer, and long ones are sent from where they are.
+
+use std::collections::VecDeque;
+use std::fmt::{Display, Write as _};
+use std::io::IoSlice;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+
+/// The longest string that is copied.
+const COPY_BYTES_MAX: usize = 4 << 10;
+
+/// A reply, in either version of the protocol.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reply {
+    /// A status, such as `OK`.
+    Status(&'static str),
+    /// An error, starting with its class, such as `ERR`.
+    Error(String),
+    /// A number.
+    Integer(i64),
+    /// A string.
+    Bulk(Bytes),
+    /// One string that is stored in pieces.
+    Pieces(Vec<Bytes>),
+    /// Text for people.
+    Verbatim(String),
+    /// No string.
+    Null,
+    /// No array.
+    NullArray,
+    /// A list.
+    Array(Vec<Self>),
+    /// Named fields.
+    Map(Vec<(&'static str, Self)>),
+}
+
+impl Reply {
+    /// Success.
+    pub const OK: Self = Self::Status("OK");
+
+    /// An error of the class `ERR`.
+    #[must_use]
+    pub fn error(text: impl Display) -> Self {
+        Self::Error(format!("ERR {text}"))
+    }
+
+    /// A string.
+    #[must_use]
+    pub fn text(text: impl Into<String>) -> Self {
+        Self::Bulk(Bytes::from(text.into()))
+    }
+
+    /// A count or a length.
+    #[must_use]
+    pub fn count(count: usize) -> Self {
+        Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
+    }
+
+    /// About how much memory its strings and lists hold.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        let element = |reply: &Self| size_of::<Self>() + reply.held_bytes();
+        match self {
+            Self::Bulk(bytes) => bytes.len(),
+            Self::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
+            Self::Verbatim(text) => text.len(),
+            Self::Array(items) => items.iter().map(element).sum(),
+            Self::Map(fields) => fields.iter().map(|(_, value)| element(value)).sum(),
+            _ => 0,
+        }
+    }
+}
+
+/// Encoded replies that are not sent yet.
+#[derive(Debug, Default)]
+pub struct Output {
+    pieces: VecDeque<Bytes>,
+    /// What follows the pieces.
+    tail: BytesMut,
+}
+
+impl Output {
+    /// Appends a reply.
+    pub fn push(&mut self, reply: Reply, is_resp3: bool) {
+        match reply {
+            Reply::Status(text) => self.line('+', text),
+            Reply::Error(text) => self.line('-', text.replace(['\r', '\n'], " ")),
+            Reply::Integer(number) => self.line(':', number),
+            Reply::Bulk(bytes) => self.string('$', &[bytes]),
+            Reply::Pieces(pieces) => self.string('$', &pieces),
+            Reply::Verbatim(text) if is_resp3 => {
+                self.string('=', &[Bytes::from_static(b"txt:"), Bytes::from(text)]);
+            }
+            Reply::Verbatim(text) => self.string('$', &[Bytes::from(text)]),
+            Reply::Null | Reply::NullArray if is_resp3 => self.line('_', ""),
+            Reply::Null => self.line('$', "-1"),
+            Reply::NullArray => self.line('*', "-1"),
+            Reply::Array(items) => {
+                self.line('*', items.len());
+                for item in items {
+                    self.push(item, is_resp3);
+                }
+            }
+            Reply::Map(fields) => {
+                if is_resp3 {
+                    self.line('%', fields.len());
+                } else {
+                    self.line('*', 2 * fields.len());
+                }
+                for (name, value) in fields {
+                    self.string('$', &[Bytes::from_static(name.as_bytes())]);
+                    self.push(value, is_resp3);
+                }
+            }
+        }
+    }
+
+    /// Whether everything is sent.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.pieces.is_empty() && self.tail.is_empty()
+    }
+
+    /// Fills `slices` with the next bytes to send, and returns how many it filled.
+    pub fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+        let mut count = 0;
+        let pieces = self.pieces.iter().map(|piece| &**piece);
+        for (slice, piece) in slices.iter_mut().zip(pieces.chain([&*self.tail])) {
+            *slice = IoSlice::new(piece);
+            count += 1;
+        }
+        count
+    }
+
+    /// Drops bytes that were sent.
+    pub fn advance(&mut self, mut bytes: usize) {
+        while let Some(piece) = self.pieces.front_mut() {
+            if bytes < piece.len() {
+                piece.advance(bytes);
+                return;
+            }
+            bytes -= piece.len();
+            self.pieces.pop_front();
+        }
+        if bytes < self.tail.len() {
+            self.tail.advance(bytes);
+        } else {
+            self.tail.clear();
+        }
+    }
+
+    fn line(&mut self, marker: char, text: impl Display) {
+        // The buffer grows, so this cannot fail.
+        let _ = write!(self.tail, "{marker}{text}\r\n");
+    }
+
+    fn string(&mut self, marker: char, pieces: &[Bytes]) {
+        self.line(marker, pieces.iter().map(Bytes::len).sum::<usize>());
+        for piece in pieces {
+            if piece.len() <= COPY_BYTES_MAX {
+                self.tail.extend_from_slice(piece);
+                continue;
+            }
+            if !self.tail.is_empty() {
+                self.pieces.push_back(self.tail.split().freeze());
+            }
+            self.pieces.push_back(piece.clone());
+        }
+        self.tail.extend_from_slice(b"\r\n");
+    }
+}
