@@ -82,13 +82,17 @@ pub fn describe() {
         Unit::Bytes,
         "Block bytes loaded and stored by the binary protocol."
     );
+    describe_resp();
+    describe_admission();
+    describe_tasks();
+}
+
+fn describe_resp() {
     describe_counter!(
         "ultrakv_resp_commands_total",
         Unit::Count,
         "Commands of the Redis protocol."
     );
-    describe_admission();
-    describe_tasks();
 }
 
 fn describe_admission() {

@@ -205,7 +205,7 @@ impl<'a> Session<'a> {
                 outcome.is_err() && matches!(command.name, "get" | "set" | "exists" | "del");
             return outcome.map(Some);
         }
-        let scope = self.admit(std::slice::from_ref(&command), 0).await?;
+        let scope = self.admit(std::slice::from_ref(&command), false).await?;
         let Some(call) = Call::of(&command, &scope)? else {
             self.run_batch().await;
             return Box::pin(self.on_entries(&scope, &command)).await.map(Some);
@@ -250,7 +250,7 @@ impl<'a> Session<'a> {
     }
 
     async fn on_blocks(&mut self, command: &Command) -> Outcome {
-        let scope = self.admit(std::slice::from_ref(command), 0).await?;
+        let scope = self.admit(std::slice::from_ref(command), false).await?;
         let service = self
             .pass
             .as_ref()
@@ -259,12 +259,16 @@ impl<'a> Session<'a> {
     }
 
     async fn stream(&mut self, key: &[u8], length: usize) -> Outcome {
-        let scope = self.admit(&[], length).await?;
+        let scope = self.admit(&[], true).await?;
         if let Some(pass) = &mut self.pass {
             // A slow sender must not make others wait.
             pass.turn = None;
         }
-        blocks::stream(&scope, key, length, &mut self.connection).await
+        let reply = blocks::stream(&scope, key, length, &mut self.connection).await?;
+        if let Some(pass) = &mut self.pass {
+            pass.bytes = pass.bytes.saturating_add(length);
+        }
+        Ok(reply)
     }
 
     async fn local(&mut self, command: &Command) -> Outcome {
@@ -310,14 +314,14 @@ impl<'a> Session<'a> {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return Err(Reply::Error(text.to_owned()));
         }
-        let scope = self.admit(&queue.commands, 0).await?;
+        let scope = self.admit(&queue.commands, false).await?;
         let replies = transaction::run(&scope, &queue.commands, &watched, &mut self.reply_budget);
         Ok(replies.await?.map_or(Reply::NullArray, Reply::Array))
     }
 
-    /// Checks the credential and the limits for these commands, or for a `SET` of `streamed_bytes`.
-    async fn admit(&mut self, commands: &[Command], streamed_bytes: usize) -> Outcome<Scope<'a>> {
-        let (mut is_write, mut bytes) = (streamed_bytes > 0, streamed_bytes);
+    /// Checks the credential and the limits for these commands, or for a streamed `SET`.
+    async fn admit(&mut self, commands: &[Command], is_streamed: bool) -> Outcome<Scope<'a>> {
+        let (mut is_write, mut bytes) = (is_streamed, 0_usize);
         for command in commands {
             is_write |= command.access == Access::Write;
             bytes += command.words.iter().map(Bytes::len).sum::<usize>();
@@ -369,10 +373,7 @@ impl<'a> Session<'a> {
             return;
         };
         let bytes = pass.bytes.saturating_add(self.reply_budget.bytes());
-        // A length that was announced and refused is not traffic.
-        if !self.is_closing || !self.has_blocks {
-            pass.admitted.add_bytes(u64::try_from(bytes).unwrap_or(0));
-        }
+        pass.admitted.add_bytes(u64::try_from(bytes).unwrap_or(0));
         drop(pass.turn);
         if pass.uncounted > 0 {
             let gate = &self.shared.gate;
