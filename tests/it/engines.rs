@@ -7,7 +7,7 @@ use ultrakv_tests::{binary, peer, without_own_variables};
 
 #[test]
 fn the_python_client_and_the_vllm_connector_pass_their_tests() {
-    let packages = "import hatchling, langchain_openai, numpy, pytest, xxhash";
+    let packages = "import hatchling, langchain_openai, numpy, pytest, redis, xxhash";
     let peers = [
         peer("python", &["-c", packages]),
         peer("openssl", &["version"]),

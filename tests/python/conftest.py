@@ -5,7 +5,7 @@ import nodes
 import pytest
 from ultrakv import Client
 
-pytest.register_assert_rewrite("misbehaving", "fake_vllm")
+pytest.register_assert_rewrite("misbehaving", "fake_vllm", "resplib")
 # Tests of results must not depend on the speed of a debug build on a busy machine.
 PATIENT = {"timeout": 120, "response_timeout": 60}
 

@@ -1,0 +1,164 @@
+"""The Redis protocol: replies beside a real server's, real clients, limits, tokens and blocks."""
+
+import concurrent.futures
+import os
+import subprocess
+
+import clientlib
+import misbehaving
+import pytest
+import redis
+import resplib
+from clientlib import MIB
+from misbehaving import TOKENS
+from resplib import Raw, encode
+
+OK = b"+OK\r\n"
+
+
+def program(name):
+    if found := resplib.program(name):
+        return found
+    return (pytest.fail if os.environ.get("CI") else pytest.skip)(f"redis-{name} is missing; run tests/setup")
+
+
+@pytest.fixture(scope="module")
+def served(binary):
+    with resplib.start_node(binary) as node:
+        yield node
+
+
+@pytest.fixture
+def port(served):
+    return resplib.port(served)
+
+
+@pytest.fixture(scope="module")
+def reference():
+    program("server")
+    with resplib.reference() as port:
+        yield port
+
+
+@pytest.mark.parametrize(("seed", "protocol", "tag"), [(1, 2, "{t}"), (2, 3, "{t}"), (3, 2, "")])
+def test_random_commands_get_the_replies_of_a_real_server(port, reference, seed, protocol, tag):
+    resplib.compare(port, reference, seed, protocol, 120, tag)
+
+
+def test_scan_keys_and_flush_agree_with_a_real_server(port, reference):
+    with redis.Redis("127.0.0.1", port) as ours, redis.Redis("127.0.0.1", reference) as theirs:
+        for client in (ours, theirs):
+            client.flushdb()
+            client.mset({f"{kind}:{index}": index for kind in ("user", "u*", "job") for index in range(40)})
+        for pattern in ("*", "user:?", "u\\*:*", "*:[1-3]5", "[^u]*9", "*r*:*1*", "none"):
+            assert sorted(ours.keys(pattern)) == sorted(set(ours.scan_iter(pattern, 50))) == sorted(theirs.keys(pattern))
+        assert (ours.dbsize(), ours.flushdb(), ours.dbsize(), ours.get("job:1")) == (120, True, 0, None)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_redis_py_shares_entries_with_http(served, port, protocol):
+    with redis.Redis("127.0.0.1", port, protocol=protocol, client_name="test") as client:
+        assert client.set("shared", 41, ex=1000) and client.incr("shared") == 42
+        assert served.get("/v1/kv/entries/shared") == (200, b"42")
+        assert 900 < client.ttl("shared") <= 1000
+        assert client.info()["server_name"] == "ultrakv" and client.config_get("databases") == {"databases": "1"}
+
+
+def test_a_cluster_client_finds_its_keys(port):
+    with redis.RedisCluster("127.0.0.1", port) as client:
+        client.mset_nonatomic({"left": 1, "right": 2})
+        assert client.mget_nonatomic("left", "right") == [b"1", b"2"]
+        assert client.cluster_keyslot("left") == client.keyslot("left")
+
+
+def test_concurrent_increments_all_count(port):
+    def count(_):
+        with Raw(port) as client:
+            return client.pipeline([["INCR", "hot"]] * 50)
+
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        assert sorted(int(reply[1:]) for replies in pool.map(count, range(4)) for reply in replies) == list(range(1, 201))
+
+
+def test_a_transaction_changes_nothing_across_slots_or_after_a_watched_write(port):
+    with Raw(port) as client, Raw(port) as other:
+        assert client.pipeline([["MULTI"], ["SET", "one", 1], ["SET", "two", 2], ["EXEC"]])[-1].startswith(b"-CROSSSLOT")
+        assert (client.call("WATCH", "{one}w"), other.call("SET", "{one}w", 1)) == (OK, OK)
+        assert client.pipeline([["MULTI"], ["SET", "one", 1], ["EXEC"]])[-1] == b"*-1\r\n"
+        assert client.call("EXISTS", "one", "two") == b":0\r\n"
+
+
+def test_redis_cli_and_redis_benchmark(port):
+    def run(name, *words):
+        ended = subprocess.run([program(name), "-h", "127.0.0.1", "-p", str(port), *words], capture_output=True, text=True, check=True)
+        assert not ended.stderr
+        return ended.stdout
+
+    assert (run("cli", "set", "cli", "a b"), run("cli", "-3", "get", "cli")) == ("OK\n", "a b\n")
+    assert len(run("benchmark", "-t", "ping,set,get,incr,mset", "-n", "64", "-c", "4", "-P", "4", "--csv").splitlines()) == 7
+
+
+@pytest.mark.parametrize(("sent", "reply"), [
+    (b"*1\r\n$4000000000\r\n", b"-ERR Protocol error: invalid bulk length\r\n"),
+    (b"*4000000000\r\n", b"-ERR Protocol error: invalid multibulk length\r\n"),
+    (b"*1\r\n:1\r\n", b"-ERR Protocol error: expected '$', got ':'\r\n"),
+    (b"x" * 70_000, b"-ERR Protocol error: too big inline request\r\n"),
+    (b'echo "a\\x41 b"\r\nget "a\r\n', b"$4\r\naA b\r\n-ERR Protocol error: unbalanced quotes in request\r\n"),
+    (b"POST / HTTP/1.1\r\nHost: a\r\n\r\nPING\r\n", b""),
+], ids=["length", "count", "marker", "inline", "quotes", "http"])
+def test_malformed_input_closes_the_connection(port, sent, reply):
+    with Raw(port) as client:
+        client.socket.sendall(sent)
+        assert client.file.read() == reply
+
+
+def test_limits_have_codes_and_keep_the_connection(port):
+    with Raw(port) as client:
+        assert client.call("SET", "large", bytes(MIB // 2)) == OK
+        assert client.call("SET", "large", bytes(2 * MIB)).startswith(b"-ERR entry_too_large")
+        assert client.call("GET", "k" * 513).startswith(b"-ERR name_invalid")
+        assert client.call("MGET", *["large"] * 200).startswith(b"-ERR buffer_full")
+        assert client.call("STRLEN", "large") == b":%d\r\n" % (MIB // 2)
+        # More than the sockets hold, sent before any reply is read.
+        assert set(client.pipeline([["ECHO", bytes(MIB)]] * 24)) == {b"$%d\r\n%b\r\n" % (MIB, bytes(MIB))}
+
+
+def test_the_listener_needs_credentials_beyond_loopback(binary):
+    with pytest.raises(SystemExit, match="exposed_without_token"):
+        clientlib.start_node(binary, {"resp": {"bind": "0.0.0.0:0"}})
+
+
+def test_tokens_scopes_and_rates_over_tls(binary, tmp_path):
+    cert, key = clientlib.certificate(tmp_path)
+    settings = misbehaving.settings(tmp_path) | {"http": {"tls_cert": cert, "tls_key": key}}
+    settings["services"]["beta"] = {"rate": "20/day"}
+    with resplib.start_node(binary, settings) as node:
+        def connect(token):
+            return redis.Redis("127.0.0.1", resplib.port(node), password=token, ssl=True, ssl_ca_certs=cert, retry=None)
+
+        for wrong in (None, "not-a-token-0123456789"):
+            with pytest.raises(redis.AuthenticationError):
+                connect(wrong).get("key")
+        alpha, reader, beta = (connect(TOKENS[name]) for name in ("alpha", "alpha:read", "beta"))
+        assert (alpha.set("key", 1), reader.get("key"), beta.get("key")) == (True, b"1", None)
+        read, write = reader.pipeline(transaction=False).get("key").set("key", 2).execute(raise_on_error=False)
+        assert read == b"1" and "read_only" in str(write) and alpha.get("key") == b"1"
+        pipeline = beta.pipeline(transaction=False)
+        for _ in range(40):
+            pipeline.get("key")
+        pipeline.execute(raise_on_error=False)
+        with pytest.raises(redis.ResponseError, match="rate_limited"):
+            beta.get("key")
+
+
+def test_blocks_have_the_exact_replies_that_lmcache_reads(binary):
+    with resplib.start_node(binary, resplib.BLOCKS) as node, Raw(resplib.port(node)) as client:
+        for size in (10, 5 * MIB + 1):
+            key, value = f"chunk-{size}", os.urandom(size)
+            commands = [["EXISTS", key], ["GET", key], ["SET", key, value], ["SET", key, bytes(size)], ["EXISTS", key], ["GET", key]]
+            assert client.pipeline(commands) == [b":0\r\n", b"$-1\r\n", OK, OK, b":1\r\n", b"$%d\r\n%b\r\n" % (size, value)]
+            assert node.get(f"/v1/kv/blocks/{key}") == (200, value)
+            assert client.pipeline([["DEL", key], ["EXISTS", key]]) == [b":1\r\n", b":0\r\n"]
+        assert client.call("INCR", "chunk").startswith(b"-ERR command_unsupported")
+        client.socket.sendall(encode("SET", "chunk", "").replace(b"$0\r\n\r\n", b"$4000000000\r\n"))
+        assert client.file.read().startswith(b"-ERR block_too_large")
