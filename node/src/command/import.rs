@@ -215,11 +215,12 @@ impl Import<'_> {
             };
             let put = self.target.put_bytes(&path, &headers, entry.value.clone());
             let answer = put.await?;
+            // A write that may have been applied is never resent.
+            let code = answer.body.get("code").and_then(serde_json::Value::as_str);
+            let may_retry = retries < RETRIES_MAX && code != Some("outcome_unknown");
             match answer.status {
                 StatusCode::OK | StatusCode::PRECONDITION_FAILED => return Ok(Some(answer.status)),
-                StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
-                    if retries < RETRIES_MAX =>
-                {
+                StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE if may_retry => {
                     retries += 1;
                     tokio::time::sleep(RETRY_AFTER).await;
                 }

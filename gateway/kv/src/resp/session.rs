@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use tokio::sync::SemaphorePermit;
+use ultrakv_cluster::EntryRefusal;
+use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 use ultrakv_gateway_core::auth::{Caller, Verb};
 use ultrakv_gateway_core::gate::{Admitted, Credential};
 use ultrakv_gateway_core::problem::Problem;
@@ -131,6 +133,9 @@ impl<'a> Session<'a> {
                     let outcome = Box::pin(self.stream(&key, length)).await;
                     self.is_closing = outcome.is_err();
                     self.connection.reply(outcome.unwrap_or_else(|error| error));
+                    // Each streamed value gets its own deadline, and is charged before the next.
+                    commands += 1;
+                    break;
                 }
                 Ok(None) => {
                     needs_input = true;
@@ -187,6 +192,11 @@ impl<'a> Session<'a> {
         let command = Command::parse(words)?;
         if !self.is_authenticated && !matches!(command.name, "auth" | "hello" | "quit") {
             return Err(Reply::Error("NOAUTH Authentication required.".to_owned()));
+        }
+        // Refused here, because such a value may not fit in a message to the slot's owner.
+        let is_large = command.words.iter().any(|it| it.len() > RECORD_BYTES_MAX);
+        if is_large && command.access == Access::Write && !self.has_blocks {
+            return Err(failed(EntryRefusal::TooLarge));
         }
         if let Some(queue) = &mut self.queue
             && !matches!(command.name, "exec" | "discard" | "quit")
