@@ -8,12 +8,15 @@ from urllib.parse import quote
 import clientlib
 import pytest
 import redis
+import resplib
 from disklib import Api
 
 
 @pytest.fixture
 def source():
-    with clientlib.valkey("redis-server") as (_, port), redis.Redis(port=port, db=2, protocol=2) as client:
+    if not resplib.program("server"):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("redis-server is missing; run tests/setup")
+    with resplib.reference() as port, redis.Redis("127.0.0.1", port, db=2, protocol=2) as client:
         client.config_set("requirepass", "s3cret")
         yield client, f"redis://:s3cret@127.0.0.1:{port}/2"
 
