@@ -164,8 +164,6 @@ impl Oracle {
             Change::Put { value, .. } => Deed::Put(value),
             Change::Delete => Deed::Delete,
             Change::Expire { .. } => Deed::Expire,
-            // Stores report its parts instead.
-            Change::Group(_) => return Ok(()),
         };
         if deed == Deed::Delete {
             self.deleted

@@ -397,8 +397,11 @@ impl Process {
                 continue;
             }
             self.numbers += 1;
+            // A commit is checked by its first key.
+            let steps = request.op.steps(&request.key).unwrap_or_default();
+            let key = steps.first().map_or(&request.key, |step| &step.key).clone();
             self.tickets
-                .insert(self.numbers, (from, request.ticket, request.key.clone()));
+                .insert(self.numbers, (from, request.ticket, key));
             request.ticket = self.numbers;
             taken.push(request);
         }

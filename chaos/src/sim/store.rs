@@ -120,12 +120,6 @@ impl Store for Looked<'_> {
     ) -> Result<(), Full> {
         let entries = &mut self.store.entries;
         match change {
-            Change::Group(parts) => {
-                for (key, part) in parts {
-                    self.apply(key, part, version, now)?;
-                }
-                return Ok(());
-            }
             Change::Put {
                 value,
                 class,

@@ -29,7 +29,7 @@ pub(super) fn pair(request: &mut Request) {
             only_if,
         ),
         Op::Delete { only_if } => (Change::Delete, only_if),
-        Op::Get | Op::Touch { .. } | Op::Commit(_) => return,
+        Op::Get | Op::Touch { .. } => return,
     };
     let step = |domain: [u8; 32], only_if: OnlyIf| Step {
         key: Key {
@@ -39,8 +39,9 @@ pub(super) fn pair(request: &mut Request) {
         only_if,
         change: Some(change.clone()),
     };
-    let steps = vec![step(PAIRED, only_if), step(TWINS, OnlyIf::Always)];
-    request.op = Op::Commit(steps);
+    let steps = [step(PAIRED, only_if), step(TWINS, OnlyIf::Always)];
+    request.op = Op::commit(&steps);
+    request.key = request.key.group();
 }
 
 /// Whether each key and its twin come from the same write, or are both absent.

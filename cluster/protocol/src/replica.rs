@@ -22,6 +22,7 @@ mod commit;
 mod durable;
 mod environment;
 mod follower;
+mod group;
 mod join;
 mod log;
 mod machine;

@@ -314,7 +314,7 @@ impl EntryRouter {
         let give_up = deadline.min(inner.clock.deadline(patience));
         let ack = if is_read { EntryAck::All } else { self.ack };
         for attempt in 0_u32.. {
-            if inner.lacks_disk(slot, &op, ack) {
+            if inner.lacks_disk(slot, &key, &op, ack) {
                 return Err(EntryRefusal::DiskUnavailable.into());
             }
             let word = inner.shared.words.get(slot);
@@ -358,9 +358,9 @@ impl EntryRouter {
 
 impl Inner {
     /// Whether a write would wait for an entry log that is missing or failing.
-    fn lacks_disk(&self, slot: u16, op: &Op, ack: EntryAck) -> bool {
+    fn lacks_disk(&self, slot: u16, key: &Key, op: &Op, ack: EntryAck) -> bool {
         let is_required = ack == EntryAck::Disk;
-        if !is_required && !op.deletes() {
+        if !is_required && !op.deletes(key) {
             return false;
         }
         let view = self.shared.view.load();

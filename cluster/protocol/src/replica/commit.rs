@@ -18,7 +18,7 @@ pub const COMMIT_STEPS_MAX: usize = 512;
 /// Bytes of all names and values of one commit, at most.
 pub const COMMIT_BYTES_MAX: usize = RECORD_BYTES_MAX;
 
-/// The cluster version from which every member understands [`Change::Group`]. No commit may change several keys before it.
+/// The cluster version from which every member understands commits. An older owner would store one as an entry.
 pub const GROUPS_SINCE: u16 = 4;
 
 /// One key of a commit.
@@ -33,8 +33,11 @@ pub struct Step {
 }
 
 impl Step {
-    pub(super) fn bytes(&self) -> usize {
-        let value_bytes = self.change.as_ref().map_or(0, Change::value_bytes);
+    fn bytes(&self) -> usize {
+        let value_bytes = match &self.change {
+            Some(Change::Put { value, .. }) => value.len(),
+            _ => 0,
+        };
         self.key.name.len().saturating_add(value_bytes)
     }
 
@@ -43,7 +46,8 @@ impl Step {
     pub fn fit(steps: &[Self]) -> bool {
         let is_valid = |step: &Self| {
             step.key.name.len() <= NAME_BYTES_MAX
-                && !matches!(step.change, Some(Change::Expire { .. } | Change::Group(_)))
+                && !step.key.is_group()
+                && !matches!(step.change, Some(Change::Expire { .. }))
         };
         steps.len() <= COMMIT_STEPS_MAX
             && steps.iter().all(is_valid)
@@ -93,11 +97,10 @@ impl Replica {
         }
         let mut version = Version(0);
         if let Some((key, first)) = parts.first().cloned() {
-            // Older nodes understand a single change.
-            let change = if parts.len() == 1 {
-                first
+            let (key, change) = if parts.len() == 1 {
+                (key, first)
             } else {
-                Change::Group(parts)
+                (key.group(), Change::group(&parts))
             };
             version = self.number(key, change, now)?;
             rests_on = Some(version.seq());

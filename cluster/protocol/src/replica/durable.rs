@@ -102,28 +102,31 @@ struct Logged<'a> {
     is_cleared: bool,
 }
 
-/// A cached entry is not logged, but may replace one that is.
-fn forget_cached(change: &mut Change) {
-    match change {
+/// Makes a change what the log holds.
+fn convert_for_log(change: &mut Change, log: &dyn Log) {
+    // A cached entry is not logged, but may replace one that is.
+    if matches!(
+        change,
         Change::Put {
             class: EntryClass::Cached,
             ..
-        } => *change = Change::Delete,
-        Change::Group(parts) => {
-            for (_, part) in parts {
-                forget_cached(part);
-            }
         }
-        _ => {}
+    ) {
+        *change = Change::Delete;
     }
+    change.convert_ttl(|ms| ms.saturating_add(log.unix_ms()));
 }
 
 /// Logs a write, and returns the log's position.
 fn log_write(log: &mut dyn Log, slot: u16, is_staged: bool, mut record: Record) -> u64 {
-    forget_cached(&mut record.change);
-    record
-        .change
-        .convert_ttls(&|ms: u64| ms.saturating_add(log.unix_ms()));
+    if let Some(mut parts) = record.parts() {
+        for (_, change) in &mut parts {
+            convert_for_log(change, log);
+        }
+        record.change = Change::group(&parts);
+    } else {
+        convert_for_log(&mut record.change, log);
+    }
     log.append(LogRecord::Write {
         slot,
         is_staged,
@@ -148,6 +151,26 @@ impl Store for Logged<'_> {
             version,
             key: key.clone(),
             change: change.clone(),
+        };
+        self.logging.position = log_write(self.log, self.slot, !self.logging.is_complete, record);
+        Ok(())
+    }
+
+    /// Logs one record, so that a torn tail cannot split the commit.
+    fn apply_all(
+        &mut self,
+        parts: &[(Key, Change)],
+        version: Version,
+        now: Now,
+    ) -> Result<(), Full> {
+        let Some((first, _)) = parts.first() else {
+            return Ok(());
+        };
+        self.store.apply_all(parts, version, now)?;
+        let record = Record {
+            version,
+            key: first.group(),
+            change: Change::group(parts),
         };
         self.logging.position = log_write(self.log, self.slot, !self.logging.is_complete, record);
         Ok(())
@@ -258,7 +281,7 @@ impl Replica {
                 for request in requests {
                     // A deletion always waits, or a power cut could undo it.
                     let is_required = log.is_required(request.ticket);
-                    if is_required || request.op.deletes() {
+                    if is_required || request.op.deletes(&request.key) {
                         self.durability.tickets.insert(request.ticket, is_required);
                     }
                 }
@@ -293,8 +316,7 @@ impl Replica {
         self.is_wanted = false;
         // Expired entries get a TTL of zero: they cannot be read, and their deletion reaches the log like any other.
         let fits = copy.into_iter().flatten().all(|mut put| {
-            put.change
-                .convert_ttls(&|at: u64| at.saturating_sub(unix_ms));
+            put.change.convert_ttl(|at| at.saturating_sub(unix_ms));
             let applied = world
                 .store
                 .apply(&put.key, &put.change, put.version, world.now);

@@ -13,12 +13,28 @@ pub trait Store {
     fn get(&mut self, key: &Key) -> Option<Stored>;
 
     /// Does what a committed write says. `Put` and `Expire` count their remaining time from `now`; `Expire` of a key
-    /// that holds nothing and `Delete` of one do nothing. A `Group` applies each of its parts.
+    /// that holds nothing and `Delete` of one do nothing.
     ///
     /// # Errors
     /// [`Full`] when a put finds no room. The replica then leaves the slot: a member in sync holds every write.
     fn apply(&mut self, key: &Key, change: &Change, version: Version, now: Now)
     -> Result<(), Full>;
+
+    /// Applies the changes of one commit, which share a version.
+    ///
+    /// # Errors
+    /// As [`Store::apply`].
+    fn apply_all(
+        &mut self,
+        parts: &[(Key, Change)],
+        version: Version,
+        now: Now,
+    ) -> Result<(), Full> {
+        for (key, change) in parts {
+            self.apply(key, change, version, now)?;
+        }
+        Ok(())
+    }
 
     /// Whether a put of this much would find room besides `ahead_bytes` already promised to this slot. Asked of the owner before a
     /// write is numbered, so that a full quota refuses instead of losing a member.

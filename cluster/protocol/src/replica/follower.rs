@@ -73,8 +73,9 @@ impl Replica {
         for record in records {
             // Commits in between keep the list as short as the owner's, also where it brings much that is committed.
             let is_next = record.version.seq() == self.list.last().next();
-            if is_next && self.list.has_room(record.bytes()) {
-                self.list.push(Prepared::new(record, world.now));
+            let write = Prepared::new(record, world.now);
+            if is_next && self.list.has_room(write.bytes()) {
+                self.list.push(write);
             }
             if !self.commit_through(committed, world, effects) {
                 return;

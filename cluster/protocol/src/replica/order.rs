@@ -54,9 +54,10 @@ impl Replica {
             return;
         }
         let key = request.key.clone();
-        let written = match request.op {
-            Op::Commit(steps) => self.transact(ticket, steps, world, effects),
-            _ => self.write(request, world, effects),
+        let written = match request.op.steps(&key) {
+            Some(steps) => self.transact(ticket, steps, world, effects),
+            None if key.is_group() => Err(Refusal::TooLarge.into()),
+            None => self.write(request, world, effects),
         };
         match written {
             Ok(()) => {}
@@ -172,10 +173,11 @@ impl Replica {
             key,
             change,
         };
-        if owner.parked.len() >= PARKED_MAX || !self.list.has_room(record.bytes()) {
+        let write = Prepared::new(record, now);
+        if owner.parked.len() >= PARKED_MAX || !self.list.has_room(write.bytes()) {
             return Err(NotNumbered::Busy);
         }
-        self.list.push(Prepared::new(record, now));
+        self.list.push(write);
         Ok(version)
     }
 
@@ -249,7 +251,7 @@ fn change_of(op: Op) -> (Change, OnlyIf) {
         }
         Op::Touch { ttl_ms, only_if } => (Change::Expire { ttl_ms }, only_if),
         Op::Delete { only_if } => (Change::Delete, only_if),
-        Op::Get | Op::Commit(_) => (Change::Expire { ttl_ms: None }, OnlyIf::Absent),
+        Op::Get => (Change::Expire { ttl_ms: None }, OnlyIf::Absent),
     }
 }
 

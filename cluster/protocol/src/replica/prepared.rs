@@ -6,7 +6,8 @@ use std::sync::Arc;
 use ultrakv_cache::Now;
 
 use super::environment::{Full, Store};
-use super::types::{Change, Key, Record, Seq, Stored};
+use super::group::Part;
+use super::types::{Change, Key, RECORD_OVERHEAD_BYTES, Record, Seq, Stored};
 
 /// Writes of one slot under way at most.
 pub const PREPARED_MAX: usize = 256;
@@ -18,22 +19,52 @@ pub const PREPARED_BYTES_MAX: usize = 2 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Prepared {
     record: Record,
+    /// The decoded changes, if the record is a group.
+    group: Option<Vec<Part>>,
     /// The time from which the record's TTLs count.
     since: Now,
 }
 
 impl Prepared {
     /// Takes in a record whose remaining time counts from `since`.
-    pub(super) const fn new(record: Record, since: Now) -> Self {
-        Self { record, since }
+    pub(super) fn new(record: Record, since: Now) -> Self {
+        let group = record.parts();
+        Self {
+            record,
+            group,
+            since,
+        }
     }
 
     /// The record with the time that it has left at `now`.
     pub(super) fn record(&self, now: Now) -> Record {
         let mut record = self.record.clone();
-        let left = |ms: u64| self.since.add_ms(ms).since_ms(now);
-        record.change.convert_ttls(&left);
+        match self.group_at(now) {
+            Some(parts) => record.change = Change::group(&parts),
+            None => self.age(&mut record.change, now),
+        }
         record
+    }
+
+    /// The changes of a group, with the time that they have left at `now`.
+    fn group_at(&self, now: Now) -> Option<Vec<Part>> {
+        let mut parts = self.group.clone()?;
+        for (_, change) in &mut parts {
+            self.age(change, now);
+        }
+        Some(parts)
+    }
+
+    fn age(&self, change: &mut Change, now: Now) {
+        change.convert_ttl(|ms| self.since.add_ms(ms).since_ms(now));
+    }
+
+    /// Each key that it changes, and how.
+    fn parts(&self) -> impl Iterator<Item = (&Key, &Change)> {
+        let single = (&self.record.key, &self.record.change);
+        let single = self.group.is_none().then_some(single);
+        let group = self.group.iter().flatten().map(|part| (&part.0, &part.1));
+        single.into_iter().chain(group)
     }
 
     pub(super) const fn seq(&self) -> Seq {
@@ -41,14 +72,14 @@ impl Prepared {
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.record.parts().map(|(key, _)| key)
+        self.parts().map(|(key, _)| key)
     }
 
     /// For a change of an entry's time alone: the time when it is over.
     pub(super) fn expiry(&self) -> Option<Option<Now>> {
         match self.record.change {
             Change::Expire { ttl_ms } => Some(self.expires(ttl_ms)),
-            Change::Put { .. } | Change::Delete | Change::Group(_) => None,
+            Change::Put { .. } | Change::Delete => None,
         }
     }
 
@@ -56,13 +87,15 @@ impl Prepared {
         ttl_ms.map(|ms| self.since.add_ms(ms))
     }
 
+    /// Covers both its size in a message and what its entries will be charged.
     pub(super) fn bytes(&self) -> usize {
-        self.record.bytes()
+        let parts = self.group.as_ref().map_or(0, Vec::len);
+        self.record.bytes() + parts * RECORD_OVERHEAD_BYTES
     }
 
     /// What a key holds after this write, when it held `before`.
     fn after(&self, key: &Key, before: Option<Stored>) -> Option<Stored> {
-        let about = self.record.parts().filter(|(of, _)| *of == key);
+        let about = self.parts().filter(|(of, _)| *of == key);
         about.fold(before, |before, (_, change)| match change {
             Change::Put {
                 value,
@@ -79,8 +112,6 @@ impl Prepared {
                 expires: self.expires(*ttl_ms),
                 ..stored
             }),
-            // Groups are not nested.
-            Change::Group(_) => before,
         })
     }
 }
@@ -153,8 +184,12 @@ impl List {
         let Some(next) = self.prepared.front() else {
             return Ok(None);
         };
-        let record = next.record(now);
-        store.apply(&record.key, &record.change, record.version, now)?;
+        if let Some(parts) = next.group_at(now) {
+            store.apply_all(&parts, next.record.version, now)?;
+        } else {
+            let record = next.record(now);
+            store.apply(&record.key, &record.change, record.version, now)?;
+        }
         self.committed = next.seq();
         self.bytes = self.bytes.saturating_sub(next.bytes());
         Ok(self.prepared.pop_front())

@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 use ultrakv_cache::EntryClass;
 
 use super::blob;
-use super::commit::Step;
-use super::types::{Change, ClassForm, Key, Ownership, Value, Version};
+use super::types::{ClassForm, Key, Ownership, Value, Version};
 use crate::Epoch;
 
 /// When to write at all.
@@ -67,27 +66,14 @@ pub enum Op {
         /// Condition.
         only_if: OnlyIf,
     },
-    /// Check and change several keys of the slot, all or none. The request's key is the first step's.
-    Commit(Vec<Step>),
 }
 
 impl Op {
-    /// Whether it deletes an entry, and so waits for the disks.
-    #[must_use]
-    pub fn deletes(&self) -> bool {
-        match self {
-            Self::Delete { .. } => true,
-            Self::Commit(steps) => steps.iter().any(|it| it.change == Some(Change::Delete)),
-            Self::Get | Self::Put { .. } | Self::Touch { .. } => false,
-        }
-    }
-
     /// Bytes of the values that it carries.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {
             Self::Put { value, .. } => value.len(),
-            Self::Commit(steps) => steps.iter().map(Step::bytes).sum(),
             Self::Get | Self::Delete { .. } | Self::Touch { .. } => 0,
         }
     }
@@ -103,7 +89,6 @@ impl fmt::Debug for Op {
             }
             Self::Delete { only_if } => write!(f, "Delete({only_if:?})"),
             Self::Touch { ttl_ms, only_if } => write!(f, "Touch({ttl_ms:?} ms, {only_if:?})"),
-            Self::Commit(steps) => write!(f, "Commit({steps:?})"),
         }
     }
 }

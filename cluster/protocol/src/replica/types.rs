@@ -20,7 +20,7 @@ pub const NAME_BYTES_MAX: usize = 64 << 10;
 
 /// What a record is charged besides its name and value, in bytes: exactly what its entry will be charged in the shard's table, so
 /// that room can be promised for what is under way. Its numbers, and their names on the wire, take less.
-const RECORD_OVERHEAD_BYTES: usize = 288;
+pub(super) const RECORD_OVERHEAD_BYTES: usize = 288;
 const _: () = assert!(RECORD_OVERHEAD_BYTES == 32 + overhead());
 
 #[expect(clippy::as_conversions, reason = "a constant of some hundred bytes")]
@@ -63,11 +63,12 @@ impl Key {
         }
     }
 
-    /// The tag of the domain's generation.
+    /// The tag of the domain's generation. A [group key](Self::group) has that of its entries.
     #[must_use]
     pub fn tag(&self) -> DomainTag {
         let mut tag = [0; 16];
-        tag.copy_from_slice(self.domain.split_at(16).0);
+        let (first, second) = self.domain.split_at(16);
+        tag.copy_from_slice(if self.is_group() { second } else { first });
         DomainTag(tag)
     }
 }
@@ -198,29 +199,13 @@ pub enum Change {
         /// Milliseconds it has left when this is sent; `None` for no limit.
         ttl_ms: Option<u64>,
     },
-    /// Puts and deletes of several keys of one slot, as one write with one version. The record's key is the first of them.
-    Group(Vec<(Key, Self)>),
 }
 
 impl Change {
-    /// Converts every TTL in it.
-    pub(super) fn convert_ttls(&mut self, convert: &dyn Fn(u64) -> u64) {
-        match self {
-            Self::Put { ttl_ms, .. } | Self::Expire { ttl_ms } => *ttl_ms = ttl_ms.map(convert),
-            Self::Delete => {}
-            Self::Group(parts) => {
-                for (_, part) in parts {
-                    part.convert_ttls(convert);
-                }
-            }
-        }
-    }
-
-    /// The length of the value, if it is a put.
-    pub(super) fn value_bytes(&self) -> usize {
-        match self {
-            Self::Put { value, .. } => value.len(),
-            Self::Delete | Self::Expire { .. } | Self::Group(_) => 0,
+    /// Converts its TTL, if it has one.
+    pub(super) fn convert_ttl(&mut self, convert: impl FnOnce(u64) -> u64) {
+        if let Self::Put { ttl_ms, .. } | Self::Expire { ttl_ms } = self {
+            *ttl_ms = ttl_ms.map(convert);
         }
     }
 }
@@ -232,7 +217,6 @@ impl fmt::Debug for Change {
             Self::Put { value, .. } => write!(f, "Put({} bytes)", value.len()),
             Self::Delete => f.write_str("Delete"),
             Self::Expire { ttl_ms } => write!(f, "Expire({ttl_ms:?} ms)"),
-            Self::Group(parts) => write!(f, "Group({parts:?})"),
         }
     }
 }
@@ -252,19 +236,11 @@ impl Record {
     /// What it is charged in lists and messages.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.parts()
-            .map(|(key, change)| entry_bytes(key, change.value_bytes()))
-            .sum()
-    }
-
-    /// Each key that it changes, and how.
-    pub(super) fn parts(&self) -> impl Iterator<Item = (&Key, &Change)> {
-        let (single, group) = match &self.change {
-            Change::Group(parts) => (None, Some(parts)),
-            change => (Some((&self.key, change)), None),
+        let value = match &self.change {
+            Change::Put { value, .. } => value.len(),
+            Change::Delete | Change::Expire { .. } => 0,
         };
-        let group = group.into_iter().flatten().map(|part| (&part.0, &part.1));
-        single.into_iter().chain(group)
+        entry_bytes(&self.key, value)
     }
 }
 

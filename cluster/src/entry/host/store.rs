@@ -98,11 +98,6 @@ impl Store for BoxStore<'_, '_> {
                     self.entries.set_expires(self.at, place, expires)
                 });
             }
-            Change::Group(parts) => {
-                for (key, part) in parts {
-                    self.apply(key, part, version, now)?;
-                }
-            }
         }
         Ok(())
     }

@@ -83,11 +83,14 @@ async fn batches_and_commits(rig: &Rig, at: usize) {
             step("a", Some(version), EntryChange::Delete),
         ]
     };
-    // This cluster has not reached the version that allows several changes.
-    let several = router.commit(&rig.domain, steps(EntryChange::Delete), deadline);
-    assert_eq!(several.await, Err(EntryError::Unavailable));
+    // This cluster has not reached the version that allows several steps.
+    for other in [EntryChange::Delete, EntryChange::Keep] {
+        let several = router.commit(&rig.domain, steps(other), deadline);
+        assert_eq!(several.await, Err(EntryError::Unavailable));
+    }
     for expected in [Ok(()), Err(EntryError::Conflict { version: None })] {
-        let one = router.commit(&rig.domain, steps(EntryChange::Keep), deadline);
+        let last = steps(EntryChange::Keep).split_off(1);
+        let one = router.commit(&rig.domain, last, deadline);
         assert_eq!(one.await, expected);
     }
 }

@@ -92,7 +92,7 @@ impl EntryRouter {
             let word = inner.shared.words.get(slot);
             let word = word.filter(|word| {
                 word.ownership.owner().is_some_and(|it| it.node == inner.me)
-                    && !inner.lacks_disk(slot, &op, self.ack)
+                    && !inner.lacks_disk(slot, &key, &op, self.ack)
             });
             if let Some(word) = word {
                 let request = Request {

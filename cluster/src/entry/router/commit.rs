@@ -71,25 +71,25 @@ impl fmt::Debug for EntryStep {
     }
 }
 
-/// The request for some steps. A single change is a conditional write, which older owners understand too.
-fn op_of(steps: Vec<Step>) -> Op {
-    let [step] = steps.as_slice() else {
-        return Op::Commit(steps);
+/// A single put or delete as a conditional write, which older owners understand too.
+fn plain_op(steps: &[Step]) -> Option<Op> {
+    let [step] = steps else {
+        return None;
     };
     let only_if = step.only_if;
-    match step.change.clone() {
-        Some(Change::Put {
+    match step.change.clone()? {
+        Change::Put {
             value,
             class,
             ttl_ms,
-        }) => Op::Put {
+        } => Some(Op::Put {
             value,
             class,
             ttl_ms,
             only_if,
-        },
-        Some(Change::Delete) => Op::Delete { only_if },
-        _ => Op::Commit(steps),
+        }),
+        Change::Delete => Some(Op::Delete { only_if }),
+        Change::Expire { .. } => None,
     }
 }
 
@@ -98,7 +98,8 @@ impl EntryRouter {
     ///
     /// # Errors
     /// [`EntryError::Conflict`] if a check fails; [`EntryRefusal::TooLarge`] for steps that exceed the limits or span slots;
-    /// [`EntryError::Unavailable`] for several changes until every member is upgraded; otherwise as [`EntryRouter::put`].
+    /// [`EntryError::Unavailable`] until every member is upgraded, except for a single put or delete; otherwise as
+    /// [`EntryRouter::put`].
     pub async fn commit(
         &self,
         domain: &Domain,
@@ -124,16 +125,20 @@ impl EntryRouter {
             return Err(EntryRefusal::TooLarge.into());
         }
         let changes = steps.iter().filter(|step| step.change.is_some()).count();
-        if changes > 1 && self.inner.shared.view.load().version() < GROUPS_SINCE {
-            return Err(EntryError::Unavailable);
-        }
+        let (key, op) = match plain_op(&steps) {
+            Some(op) => (key, op),
+            None if self.inner.shared.view.load().version() < GROUPS_SINCE => {
+                return Err(EntryError::Unavailable);
+            }
+            None => (key.group(), Op::commit(&steps)),
+        };
         // A check alone waits for no disk, and has no outcome to be in doubt about.
         let router = self.with_ack(if changes == 0 {
             EntryAck::All
         } else {
             self.ack
         });
-        match router.write(key, op_of(steps), deadline).await {
+        match router.write(key, op, deadline).await {
             Ok(_) => Ok(()),
             Err(EntryError::OutcomeUnknown(_)) if changes == 0 => Err(EntryError::Unavailable),
             Err(error) => Err(error),

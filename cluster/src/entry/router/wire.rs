@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::{SLOT_COUNT, entry_slot};
-use ultrakv_cluster_protocol::replica::{Answer, Key, Op, Request};
+use ultrakv_cluster_protocol::replica::{Answer, Key, Request};
 use ultrakv_cluster_transport::peer::Parcel;
 use ultrakv_wire::frame::{Kind, WireError};
 
@@ -64,8 +64,8 @@ pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, (Request, EntryAck)
         .map_err(|error| malformed(Kind::Entry, error.to_string()))?;
     // Replicas of different nodes must never disagree about where a key lies.
     let is_elsewhere = |key: &Key| entry_slot(&key.name) != slot;
-    let has_stray_step =
-        matches!(&request.op, Op::Commit(steps) if steps.iter().any(|it| is_elsewhere(&it.key)));
+    let steps = request.op.steps(&request.key).unwrap_or_default();
+    let has_stray_step = steps.iter().any(|step| is_elsewhere(&step.key));
     if slot >= SLOT_COUNT || is_elsewhere(&request.key) || has_stray_step {
         return Err(malformed(
             Kind::Entry,
@@ -97,7 +97,7 @@ mod tests {
     use proptest::prelude::*;
     use ultrakv_cache::EntryClass;
     use ultrakv_cluster_protocol::Epoch;
-    use ultrakv_cluster_protocol::replica::{Found, OnlyIf, Refusal, Version};
+    use ultrakv_cluster_protocol::replica::{Found, OnlyIf, Op, Refusal, Step, Version};
 
     use super::*;
 
@@ -152,6 +152,24 @@ mod tests {
         let slot = entry_slot(b"key");
         for wrong in [slot ^ 1, SLOT_COUNT, u16::MAX] {
             assert!(read_ask(&ask(wrong, 1, &request(b"key"), EntryAck::All).unwrap()).is_err());
+        }
+    }
+
+    #[test]
+    fn a_commit_with_a_step_in_another_slot_is_refused() {
+        for (name, is_taken) in [("{key}2", true), ("other", false)] {
+            let steps = ["key", name].map(|name| Step {
+                key: request(name.as_bytes()).key,
+                only_if: OnlyIf::Absent,
+                change: None,
+            });
+            let commit = Request {
+                key: steps[0].key.group(),
+                op: Op::commit(&steps),
+                ..request(b"key")
+            };
+            let sent = ask(entry_slot(b"key"), 1, &commit, EntryAck::All).unwrap();
+            assert_eq!(read_ask(&sent).is_ok(), is_taken);
         }
     }
 

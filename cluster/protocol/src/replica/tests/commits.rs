@@ -16,8 +16,8 @@ fn commit(bench: &mut TestCluster, steps: &[(u8, OnlyIf, Option<u8>)]) -> u64 {
             ttl_ms: None,
         }),
     };
-    let op = Op::Commit(steps.iter().map(step).collect());
-    bench.ask(0, key(steps[0].0), op)
+    let steps: Vec<Step> = steps.iter().map(step).collect();
+    bench.ask(0, steps[0].key.group(), Op::commit(&steps))
 }
 
 fn values(bench: &TestCluster, at: usize) -> Vec<u8> {

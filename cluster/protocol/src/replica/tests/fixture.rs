@@ -42,7 +42,6 @@ impl Oracle {
             Change::Put { value, .. } => Outcome::Put(value.to_vec()),
             Change::Delete => Outcome::Delete,
             Change::Expire { .. } => Outcome::Expire,
-            Change::Group(_) => return, // Its parts are recorded.
         };
         let write = self.log.entry(version.seq());
         let (first, parts) = write.or_insert((version, BTreeMap::new()));
@@ -101,11 +100,6 @@ impl Store for MapStore {
                     expires: ttl_ms.map(|ms| now.add_ms(ms)),
                 };
                 self.entries.insert(key.clone(), stored);
-            }
-            Change::Group(parts) => {
-                for (key, part) in parts {
-                    self.apply(key, part, version, now)?;
-                }
             }
             Change::Delete => {
                 self.entries.remove(key);
@@ -315,7 +309,7 @@ impl TestCluster {
                 let Some((_, parts)) = self.oracle.log.get(&version.seq()) else {
                     panic!("{version:?} was answered, and nobody has committed it");
                 };
-                assert!(parts.contains_key(key));
+                assert!(parts.keys().any(|of| of == key || of.group() == *key));
                 self.oracle.floor = self.oracle.floor.max(version.seq());
                 self.oracle.done += 1;
             }
