@@ -587,7 +587,8 @@ mod tests {
         }
         let mut seen = Vec::new();
         visit(&Arguments::command(), &mut seen);
-        for name in seen {
+        // Only variables with one of our prefixes are refused when unknown.
+        for name in seen.iter().filter(|name| ultrakv_config::is_prefixed(name)) {
             assert!(
                 ultrakv_config::COMMAND_LINE_VARIABLES.contains(&name.as_str()),
                 "{name} would be refused as an unknown variable"
