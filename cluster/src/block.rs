@@ -15,6 +15,7 @@
 
 mod delete;
 mod direct;
+mod drain;
 mod environment;
 mod feed;
 mod fetch;
@@ -26,6 +27,7 @@ mod mover;
 mod options;
 mod peer_limits;
 mod prefetch;
+mod progress;
 mod recent;
 mod reporting;
 mod router;
@@ -41,8 +43,9 @@ pub use direct::{Endpoint, Location};
 pub use environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink, SinkError, Standing};
 pub use feed::BlockReports;
 pub use hold::Exists;
-pub use mover::{BlockMover, Progress};
+pub use mover::BlockMover;
 pub use options::{Ack, BlockOptions};
+pub use progress::Progress;
 pub use reporting::DirectoryReporting;
 pub use router::{BlockParts, BlockRouter};
 pub use serve::BlockService;

@@ -10,7 +10,7 @@
 //! - **Repair**: if a block has fewer live holders than the configured copies, further targets get one. A node that is down
 //!   counts as a holder for a while, since most come back. All blocks are repaired, not only hot ones, because the copy count is
 //!   a guarantee and future reads are unknown. With one copy configured, there is nothing to repair.
-//! - **Drain**: every block must be held by another node that stays in the cluster.
+//! - **Drain**: every block is handed once to a node that stays in the cluster, which may then evict it.
 //!
 //! Blocks that are only on disk are cold, and copying them would push out warmer ones again and again. Only a drain copies them,
 //! once.
@@ -30,10 +30,12 @@ use ultrakv_cluster_protocol::directory::{DirectoryKey, Place, Tier};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Limits;
 
+use super::drain::Drain;
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, Standing};
 use super::lineage::Waiting;
 use super::message::{Code, NAMES_MAX};
 use super::options::BlockOptions;
+use super::progress::Progress;
 use super::serve::domain_of;
 use super::shortfall::Lacks;
 use super::telemetry;
@@ -48,36 +50,6 @@ const STEP: Duration = Duration::from_secs(10);
 const AGAIN_MS: u64 = 1_000;
 /// Time before a drain that brought everything away looks whether the directory lists it.
 const CONFIRM_MS: u64 = 50;
-
-/// How far the mover is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Progress {
-    /// Rounds over all blocks that were finished since the node began.
-    pub rounds: u64,
-    /// Whether a round is under way.
-    pub is_running: bool,
-    /// Blocks that the present round, or the last one, looked at.
-    pub done_blocks: u64,
-    /// Blocks that this node held when it began.
-    pub total_blocks: u64,
-    /// Blocks that were copied to other nodes since the node began.
-    pub moved_blocks: u64,
-    /// Their bytes.
-    pub moved_bytes: u64,
-    /// Blocks of the present round, or the last one, that could not be copied where they should be; tried again.
-    pub left_blocks: u64,
-    /// Blocks that cannot be copied at all: the blocks between them and the head of their run are gone, so that no prefix
-    /// reaches them, their domain was purged, no frame is long enough for them, or nobody takes them: a full cache keeps what
-    /// it has where that is worth more.
-    pub stranded_blocks: u64,
-    /// What kept others of the last round from being copied. A build that does not know this says nothing of it.
-    #[serde(default)]
-    pub lacks: Lacks,
-    /// Whether this node is to be emptied.
-    pub is_draining: bool,
-    /// Whether a whole round, begun after the order to drain, found every block held elsewhere too, stranded ones aside.
-    pub is_drained: bool,
-}
 
 /// What a mover is made of.
 pub(super) struct MoverParts {
@@ -120,12 +92,9 @@ struct Round {
     is_for_drain: bool,
     /// Blocks that this round had to copy, without those that nobody took.
     copied: u64,
-    /// Blocks that nobody took in this round, for want of room or since they were there.
+    /// Blocks that nobody took in this round, for want of room or since they were there or were taken before.
     unwanted: u64,
-    /// So there were in the round before this one, for the same drain.
-    had_unwanted: bool,
-    /// Whether a round of this drain has copied all blocks on disk and on GPUs.
-    is_disk_copied: bool,
+    drain: Drain,
     /// What others lacked in this round.
     lacks: Lacks,
     /// When what was sent is paid for by time, and more may be.
@@ -158,6 +127,8 @@ struct CopyResults {
     others: BTreeSet<BlockKey>,
     /// Of these, those that a node had already.
     known: BTreeSet<BlockKey>,
+    /// Copies that were stored, and where.
+    taken: Vec<(NodeId, BlockKey)>,
     lacks: Lacks,
 }
 
@@ -213,7 +184,7 @@ impl BlockMover {
         // A round that began for another end proves nothing.
         round.at = None;
         round.seen = None;
-        (round.had_unwanted, round.is_disk_copied) = (false, false);
+        round.drain = Drain::default();
         drop(round);
         self.inner.progress.send_modify(|progress| {
             progress.is_draining = is_wanted;
@@ -271,7 +242,7 @@ impl Inner {
         };
         let mut round = self.round.lock();
         let is_draining = self.progress.borrow().is_draining;
-        let with_other_tiers = is_draining && !round.is_disk_copied;
+        let with_other_tiers = is_draining && !round.drain.is_copied;
         let disk = parts.cache.disk().map(|disk| disk.report().blocks);
         let blocks = stats.iter().map(|shard| shard.blocks_visible);
         let gpus = parts.cache.gpu_report().devices;
@@ -281,6 +252,7 @@ impl Inner {
         round.again_at = None;
         round.at = Some((0, Some(0)));
         round.waiting = Waiting::default();
+        round.drain.forget(|node| self.is_away(node));
         round.began_at = now;
         round.is_for_drain = is_draining;
         (round.copied, round.unwanted) = (0, 0);
@@ -294,6 +266,11 @@ impl Inner {
             progress.total_blocks = total_blocks;
         });
         true
+    }
+
+    fn is_away(&self, node: NodeId) -> bool {
+        let standing = self.parts.layout.standing(node);
+        matches!(standing, Standing::Down | Standing::Starting)
     }
 
     /// Nodes that have been down for so long that their copies count no more.
@@ -352,7 +329,7 @@ impl Inner {
         round.at = if next.is_some() || !round.waiting.is_empty() {
             Some((shard, next))
         } else {
-            let with_other_tiers = round.is_for_drain && !round.is_disk_copied;
+            let with_other_tiers = round.is_for_drain && !round.drain.is_copied;
             let part = self.parts.cache.next_part(shard, with_other_tiers);
             part.map(|part| (part, Some(0)))
         };
@@ -395,21 +372,22 @@ impl Inner {
     fn end(&self, round: &mut Round, now: Now) {
         let (is_for_drain, copied) = (round.is_for_drain, round.copied);
         // Asked once more before it is believed: a node that has just come may not know whose a block is.
-        let is_sure = round.unwanted == 0 || round.had_unwanted;
+        let is_sure = round.unwanted == 0 || round.drain.had_unwanted;
         let mut left = 0;
         self.progress.send_modify(|progress| {
             progress.rounds += 1;
             progress.is_running = false;
             left = progress.left_blocks;
             progress.lacks = round.lacks;
-            let is_over = left + copied == 0 && is_sure;
+            // Reads keep bringing blocks here, so a round without any copy may never come.
+            let is_over = left == 0 && is_sure && (copied == 0 || round.drain.is_copied);
             progress.is_drained = is_for_drain && progress.is_draining && is_over;
         });
-        round.had_unwanted = is_for_drain && round.unwanted > 0;
-        round.is_disk_copied |= is_for_drain && left == 0 && is_sure;
+        round.drain.had_unwanted = is_for_drain && round.unwanted > 0;
+        round.drain.is_copied |= is_for_drain && left == 0 && is_sure;
         if left > 0 || is_for_drain && !is_sure {
             round.again_at = Some(now.add_ms(AGAIN_MS));
-        } else if is_for_drain && copied > 0 {
+        } else if is_for_drain && copied > 0 && !self.progress.borrow().is_drained {
             // What was brought counts when the directory says so too.
             round.again_at = Some(now.add_ms(CONFIRM_MS));
         }
@@ -418,9 +396,9 @@ impl Inner {
     /// Copies what has to be copied of some blocks; gives the bytes sent.
     async fn page(&self, blocks: &[Listed], view: &View) -> u64 {
         let mut copies: BTreeMap<(NodeId, DomainTag), Vec<Copy>> = BTreeMap::new();
-        let (mut stranded, mut stuck, mut copied) = (0, 0, 0);
+        let (mut stranded, mut stuck, mut copied, mut unlisted) = (0, 0, 0, 0);
         for &listed in blocks {
-            let nodes = match self.look(&listed, view) {
+            let mut nodes = match self.look(&listed, view) {
                 Verdict::Fine => continue,
                 Verdict::Stuck => {
                     stuck += 1;
@@ -428,6 +406,14 @@ impl Inner {
                 }
                 Verdict::Copy(nodes) => nodes,
             };
+            if view.is_draining {
+                nodes.retain(|node| !self.round.lock().drain.was_taken(*node, &listed.key));
+            }
+            if nodes.is_empty() {
+                // Evicted there, or not reported yet.
+                unlisted += 1;
+                continue;
+            }
             let tag = self.parts.arenas.tag(listed.arena);
             let fits = listed.payload_bytes <= u64::from(Limits::BULK.payload_bytes_max);
             let (Some(run), Some(tag), true) = (listed.run, tag, fits) else {
@@ -464,8 +450,11 @@ impl Inner {
         // A directory that is full never lists what the other side has: that is believed as a refusal is, the second time.
         let known = u64::try_from(fates.known.len()).unwrap_or(0);
         round.copied += copied - unwanted - known;
-        round.unwanted += unwanted + known;
+        round.unwanted += unwanted + known + unlisted;
         round.lacks.add(fates.lacks);
+        for (node, key) in fates.taken.into_iter().filter(|_| view.is_draining) {
+            round.drain.note(node, key);
+        }
         drop(round);
         fates.sent_bytes
     }
@@ -518,8 +507,7 @@ impl Inner {
         }
         wanted.retain(|node| !is_leaving(node) && !view.lost.contains(node));
         let owner = wanted.first().copied();
-        let is_away = |node: &NodeId| is_down(node) || standing(node) == Standing::Starting;
-        wanted.retain(|node| !holders.contains(node) && !is_away(node));
+        wanted.retain(|node| !holders.contains(node) && !self.is_away(*node));
         // Where it belongs now it gets a copy even when there are enough.
         let mut copies: Vec<NodeId> = owner
             .into_iter()
@@ -610,6 +598,7 @@ impl Inner {
             let key = put.address.key;
             match code {
                 Code::Done => {
+                    fates.taken.push((node, key));
                     moved += 1;
                     bytes += put.header.payload_bytes;
                 }

@@ -260,6 +260,39 @@ async fn a_drain_ends_though_nobody_takes_some_blocks_and_what_was_sent_in_vain_
 }
 
 #[tokio::test]
+async fn a_drain_ends_though_every_copy_is_evicted_and_every_round_finds_a_new_block() {
+    let rig = Rig::start(options()).await;
+    let blocks = chain_at(&rig, A, 0, 8);
+    rig.put(A, block(&blocks[0], None)).await;
+    rig.until_listed(&blocks[..1], 1).await;
+    // Each answer to the mover waits until the test releases it.
+    let held = rig.net.held.clone();
+    held.send_replace(true);
+    *rig.net.flaw.lock() = Some(Box::new(move |_| {
+        held.send_replace(true);
+    }));
+    rig.members[A].mover.drain(true);
+    for (moved, pair) in (0..).zip(blocks.windows(2)) {
+        let (sent, next) = pair.split_at(1);
+        tokio::select! {
+            () = rig.until_listed(sent, 2) => {}
+            () = until_drained(&rig, A) => {
+                assert_eq!(rig.members[A].mover.progress().moved_blocks, moved);
+                return;
+            }
+        }
+        let (domain, deadline) = (rig.domain(B, 1), rig.deadline(B));
+        let cache = &rig.members[B].cache;
+        cache.remove(&domain, sent, deadline).await.unwrap();
+        let is_evicted = || rig.holders(&sent[0]).len() == 1;
+        rig.until("evicted", is_evicted).await;
+        rig.put(A, block(&next[0], Some(sent[0].key))).await;
+        rig.net.held.send_replace(false);
+    }
+    panic!("not drained: {:?}", rig.members[A].mover.progress());
+}
+
+#[tokio::test]
 async fn new_targets_get_their_blocks_and_chains_can_move_on_from_there() {
     let rig = Rig::start(options()).await;
     let blocks = stored(&rig, 0..8, 1).await;
