@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::{Buf as _, Bytes};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use ultrakv_actors::clock::Deadline;
@@ -42,6 +43,19 @@ pub(crate) trait Source: Send {
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<Result<usize, Problem>>;
+}
+
+/// A block that is already in memory.
+impl Source for Bytes {
+    fn poll_read(
+        &mut self,
+        _context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<usize, Problem>> {
+        let length = buffer.len().min(self.len());
+        self.copy_to_slice(buffer.split_at_mut(length).0);
+        Poll::Ready(Ok(length))
+    }
 }
 
 /// The node-wide bounds on bytes that are being received.

@@ -5,9 +5,8 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use futures::future::join_all;
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
@@ -22,7 +21,6 @@ use ultrakv_wire::client::{GpuPages, Item, Kind};
 use super::load::window_length;
 use super::namespace::Request;
 use crate::blocks::verify;
-use crate::upload::Source;
 
 /// The part of every page that lies in one allocation.
 struct Tensor {
@@ -42,9 +40,6 @@ pub(super) struct GpuRegion {
     /// A second descriptor of the client's socket.
     socket: Arc<OwnedFd>,
 }
-
-/// The rest of a downloaded block.
-pub(super) struct Downloaded(Bytes);
 
 impl GpuRegion {
     /// Maps the allocations, and checks that every page lies inside them. `socket` is none unless the client is local.
@@ -134,11 +129,11 @@ impl GpuRegion {
     }
 
     /// The bytes of an item's page.
-    pub(super) async fn download(&self, item: &Item) -> Result<Downloaded, Problem> {
+    pub(super) async fn download(&self, item: &Item) -> Result<Bytes, Problem> {
         let bytes = self.gpu.download(self.page(item.offset)?).await;
         // After the copy: the client leaves its pages alone only for as long as it waits.
         self.check_client()?;
-        bytes.map(Downloaded).map_err(failed)
+        bytes.map_err(failed)
     }
 
     /// Serves a `LOAD`, and returns how many pages it filled.
@@ -284,18 +279,6 @@ impl Fill {
             Err(GpuError::Unsupported) => Ok(false),
             Err(error) => Err(failed(error)),
         }
-    }
-}
-
-impl Source for Downloaded {
-    fn poll_read(
-        &mut self,
-        _context: &mut Context<'_>,
-        buffer: &mut [u8],
-    ) -> Poll<Result<usize, Problem>> {
-        let length = buffer.len().min(self.0.len());
-        self.0.copy_to_slice(buffer.split_at_mut(length).0);
-        Poll::Ready(Ok(length))
     }
 }
 

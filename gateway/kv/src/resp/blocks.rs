@@ -2,14 +2,12 @@
 //!
 //! LMCache cannot parse an error, so a cache that is full or busy answers like one that has evicted the block.
 
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
 use ultrakv_cluster::block::Ack;
-use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::resp::Reply;
 
 use super::batch::combine;
@@ -24,7 +22,7 @@ use super::transaction::ttl_ms;
 use super::{Outcome, Scope};
 use crate::blocks::{check_block, verify};
 use crate::name;
-use crate::upload::{Source, Upload};
+use crate::upload::Upload;
 
 /// How long a block that `EXISTS` reported is protected from eviction.
 const LEASE_MS: u32 = 2_000;
@@ -120,24 +118,9 @@ async fn exists(scope: &Scope<'_>, key: &[u8], service: &str) -> Outcome<bool> {
     Ok(is_present)
 }
 
-/// A value that has arrived whole.
-struct Buffered(Bytes);
-
-impl Source for Buffered {
-    fn poll_read(
-        &mut self,
-        _context: &mut Context<'_>,
-        buffer: &mut [u8],
-    ) -> Poll<Result<usize, Problem>> {
-        let length = buffer.len().min(self.0.len());
-        self.0.copy_to_slice(buffer.split_at_mut(length).0);
-        Poll::Ready(Ok(length))
-    }
-}
-
 async fn set(scope: &Scope<'_>, key: &[u8], value: &Bytes, ttl_ms: Option<u64>) -> Outcome {
     if let Some(mut upload) = begin(scope, key, value.len(), ttl_ms).await? {
-        let mut source = Buffered(value.clone());
+        let mut source = value.clone();
         let stall = scope.shared.state.settings.limits.header_timeout;
         let received = upload.receive(&mut source, false, stall).await;
         received.map_err(failed)?;

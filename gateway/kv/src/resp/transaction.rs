@@ -21,6 +21,8 @@ use super::strings::{Key, Snapshot, Value};
 use super::{LOCKS, Outcome, Scope};
 
 const QUEUED_COMMANDS_MAX: usize = 4_096;
+/// Keys that are read together, before their sizes are known and counted.
+const READ_KEYS_MAX: usize = 16;
 /// What a queued argument costs beside its bytes.
 const WORD_OVERHEAD_BYTES: usize = 64;
 
@@ -105,7 +107,8 @@ pub(super) async fn run(
         None => None,
     };
     while !scope.deadline.passed(clock.now()) {
-        let mut snapshot = read(scope, &names).await?;
+        let mut snapshot_budget = Budget::new(&scope.shared.buffer_bytes);
+        let mut snapshot = read(scope, &names, &mut snapshot_budget).await?;
         if has_changed(watched, &snapshot) {
             return Ok(None);
         }
@@ -162,28 +165,29 @@ fn has_changed(watched: &Watched, snapshot: &Snapshot) -> bool {
     watched.iter().any(|(name, seen)| version(name) != *seen)
 }
 
-async fn read(scope: &Scope<'_>, names: &[Bytes]) -> Outcome<Snapshot> {
+/// Reads the keys, and counts their values in `budget`.
+async fn read(scope: &Scope<'_>, names: &[Bytes], budget: &mut Budget) -> Outcome<Snapshot> {
     let (mut keys, now_ms) = (BTreeMap::new(), scope.now_ms());
-    if names.is_empty() {
-        return Ok(Snapshot { keys, now_ms });
-    }
-    let mut calls = Vec::with_capacity(names.len());
-    for name in names {
-        calls.push((name.clone(), EntryCall::Get));
-    }
-    let results = scope.entries.batch(&scope.domain, calls, scope.deadline);
-    let results = results.await;
-    for (name, result) in names.iter().zip(results) {
-        let mut key = Key::default();
-        if let EntryReply::Found(Some(found)) = result.map_err(failed)? {
-            key.version = Some(found.version);
-            key.value = Some(Value {
-                expires: found.ttl_ms.map(|ms| now_ms.saturating_add_unsigned(ms)),
-                class: found.class,
-                bytes: found.value,
-            });
+    for names in names.chunks(READ_KEYS_MAX) {
+        let mut calls = Vec::with_capacity(names.len());
+        for name in names {
+            calls.push((name.clone(), EntryCall::Get));
         }
-        keys.insert(name.clone(), key);
+        let results = scope.entries.batch(&scope.domain, calls, scope.deadline);
+        let results = results.await;
+        for (name, result) in names.iter().zip(results) {
+            let mut key = Key::default();
+            if let EntryReply::Found(Some(found)) = result.map_err(failed)? {
+                budget.add(found.value.len())?;
+                key.version = Some(found.version);
+                key.value = Some(Value {
+                    expires: found.ttl_ms.map(|ms| now_ms.saturating_add_unsigned(ms)),
+                    class: found.class,
+                    bytes: found.value,
+                });
+            }
+            keys.insert(name.clone(), key);
+        }
     }
     Ok(Snapshot { keys, now_ms })
 }
