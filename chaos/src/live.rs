@@ -16,6 +16,7 @@ pub mod probe;
 pub mod record;
 pub mod relay;
 pub mod report;
+mod resp;
 pub mod run;
 pub mod scenario;
 pub mod shell;

@@ -76,7 +76,7 @@ impl Options {
         self.settings.iter().any(|setting| setting == SERVICE_DOORS)
     }
 
-    /// With one setting more; a later one of the same key wins.
+    /// With one setting more; a later one of the same key wins. `{address}` stands for each node's IP address.
     #[must_use]
     pub fn set(mut self, setting: &str) -> Self {
         self.settings.push(setting.to_owned());
@@ -170,8 +170,11 @@ pub(super) fn arguments(
     if let Some(model) = &options.model {
         own.push(format!("model.folder={}", model.display()));
     }
-    let all = own.iter().chain(&options.settings);
-    all.flat_map(|setting| ["--set".to_owned(), setting.clone()])
+    let (all, address) = (
+        own.iter().chain(&options.settings),
+        seat.address.to_string(),
+    );
+    all.flat_map(|setting| ["--set".to_owned(), setting.replace("{address}", &address)])
         .collect()
 }
 

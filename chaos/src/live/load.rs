@@ -43,12 +43,12 @@ impl HttpTraffic {
     }
 
     /// An entry's value as text: the number, and a check over number, key and run.
-    fn value_text(&self, key: u32, value: u64) -> String {
+    pub(super) fn value_text(&self, key: u32, value: u64) -> String {
         let check = xxh3_64_with_seed(format!("{key} {value}").as_bytes(), self.seed);
         format!("{value} {check:016x}")
     }
 
-    fn value_of(&self, key: u32, body: &[u8]) -> Result<u64, WrongBytes> {
+    pub(super) fn value_of(&self, key: u32, body: &[u8]) -> Result<u64, WrongBytes> {
         let text = String::from_utf8_lossy(body);
         let value = text.split(' ').next().and_then(|word| word.parse().ok());
         value

@@ -77,24 +77,36 @@ impl Recorder {
         op: Op,
         make: impl FnOnce() -> Result<Outcome, WrongBytes>,
     ) -> bool {
-        let at = self.now();
-        let id: CallId = {
-            let mut history = self.history.lock();
-            if history.calls().len() >= CALLS_MAX {
-                return false;
-            }
-            history.invoke(client, key, op, at)
+        let Some(id) = self.invoke(client, key, op) else {
+            return false;
         };
-        match make() {
+        self.complete(id, make());
+        true
+    }
+
+    /// Notes a call that is about to be made; none beyond [`CALLS_MAX`].
+    pub(super) fn invoke(&self, client: u32, key: u32, op: Op) -> Option<CallId> {
+        let at = self.now();
+        let mut history = self.history.lock();
+        (history.calls().len() < CALLS_MAX).then(|| history.invoke(client, key, op, at))
+    }
+
+    /// Notes the answer to a call.
+    pub(super) fn complete(&self, id: CallId, answer: Result<Outcome, WrongBytes>) {
+        match answer {
             // An unknown call stays open: it may still take effect.
             Ok(Outcome::Unknown) => {}
             Ok(outcome) => {
                 let at = self.now();
                 self.history.lock().complete(id, outcome, at);
             }
-            Err(wrong) => self.wrong.lock().push(wrong),
+            Err(wrong) => self.wrong(wrong),
         }
-        true
+    }
+
+    /// Notes a response that fails the run.
+    pub(super) fn wrong(&self, wrong: WrongBytes) {
+        self.wrong.lock().push(wrong);
     }
 
     /// Notes what reading a block gave: its bytes were right, or wrong.
@@ -103,7 +115,7 @@ impl Recorder {
             Ok(()) => {
                 self.blocks_right.fetch_add(1, Ordering::Relaxed);
             }
-            Err(wrong) => self.wrong.lock().push(wrong),
+            Err(wrong) => self.wrong(wrong),
         }
     }
 

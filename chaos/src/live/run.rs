@@ -13,6 +13,7 @@ use super::load::{self, HttpTraffic, Load, Traffic, block_bytes, entry_name, rea
 use super::probe::{Probe, Pulse, Sightings, Timeline, Us, Watch, Wish};
 use super::record::Recorder;
 use super::report::{Report, Round};
+use super::resp::{self, RespLoad};
 use super::scenario::{Blow, Promise, Scenario};
 use super::stage::Stage;
 use crate::history::{Op, Outcome};
@@ -67,6 +68,7 @@ pub struct Setup {
 struct Played {
     record: Recorder,
     keys: Vec<u32>,
+    resp: RespLoad,
 }
 
 /// Plays it to the end or to the first failure; `told` hears of each round at once.
@@ -77,6 +79,7 @@ pub fn run(setup: &Setup, told: &mut dyn FnMut(&Round)) -> Result<Report> {
     let scenario = setup.scenario;
     // Doors keep nothing that they fetch: readers have to get past a holder that is hit, every time.
     let mut options = Options::default()
+        .set(&format!("resp.bind={{address}}:{}", resp::PORT))
         .set("cluster.block_copies=2")
         .set("cluster.copy_on_second_hit=false");
     options.settings.extend(setup.settings.iter().cloned());
@@ -242,21 +245,23 @@ fn play(stage: &mut Stage, setup: &Setup, number: u32, dice: &mut Rng) -> Result
     let first = number.saturating_mul(KEYS_PER_ROUND);
     let wishes = Wishes::choose(&stage.cluster, &aim, setup.seed, first)?;
     let clock = Clock::machine();
+    let load = Load {
+        seed: setup.seed.wrapping_add(u64::from(number)),
+        clients: setup.clients,
+        operations: u32::MAX,
+        keys: LOAD_KEYS,
+        first_key: first,
+        blocks: 8,
+        block_bytes: 16 * 1024,
+        think: Duration::from_millis(5),
+    };
     let scene = Scene {
         loaded: Doors::of(stage, setup.seed, LOAD_WITHIN)?,
         probed: Doors::of(stage, setup.seed, PROBE_WITHIN)?,
         wishes,
         seed: setup.seed,
-        load: Load {
-            seed: setup.seed.wrapping_add(u64::from(number)),
-            clients: setup.clients,
-            operations: u32::MAX,
-            keys: LOAD_KEYS,
-            first_key: first,
-            blocks: 8,
-            block_bytes: 16 * 1024,
-            think: Duration::from_millis(5),
-        },
+        load,
+        resp: RespLoad::new(load),
         timeline: Timeline::new(&clock),
         record: Recorder::new(&clock),
         sightings: Sightings::default(),
@@ -271,6 +276,7 @@ fn play(stage: &mut Stage, setup: &Setup, number: u32, dice: &mut Rng) -> Result
     let past = Played {
         keys: (first..first + LOAD_KEYS).chain(of_probes).collect(),
         record: scene.record,
+        resp: scene.resp,
     };
     reread(stage, setup.seed, &past)?;
     let doors = stage.cluster.running();
@@ -298,6 +304,7 @@ struct Scene {
     wishes: Wishes,
     seed: u64,
     load: Load,
+    resp: RespLoad,
     timeline: Timeline,
     record: Recorder,
     sightings: Sightings,
@@ -332,6 +339,7 @@ impl Scene {
             scope.spawn(|| {
                 load::run(self.load, &self.loaded.traffic(), &self.record, &self.stop);
             });
+            scope.spawn(|| self.resp.run(&self.loaded.0, &self.record, &self.stop));
             scope.spawn(|| self.pulse.run(self.timeline, &self.stop));
             for (door, traffic) in &self.probed.0 {
                 self.probe(*door, traffic).spawn(scope, watch);
@@ -422,6 +430,16 @@ fn reread(stage: &Stage, seed: u64, past: &Played) -> Result<()> {
             if !answered {
                 bail!("entry {key} is not readable at node {at} although the cluster is healthy");
             }
+        }
+    }
+    for (at, node) in &doors.0 {
+        let mut tries = 1;
+        while !past.resp.verify(node, &past.record) {
+            if tries == REREADS_MAX {
+                bail!("Redis commands fail at node {at} although the cluster is healthy");
+            }
+            tries += 1;
+            thread::sleep(REREAD_AFTER);
         }
     }
     Ok(())
