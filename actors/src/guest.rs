@@ -46,6 +46,11 @@ pub trait ShardGuest: Send {
     fn goes_on(&self) -> bool {
         false
     }
+
+    /// Itself, if it supports [`GuestPort::try_turn`].
+    fn as_any(&mut self) -> Option<&mut dyn Any> {
+        None
+    }
 }
 
 /// Makes guests.
@@ -127,6 +132,16 @@ impl GuestPort {
     ) -> Result<(), RequestError> {
         let life = self.port.life()?;
         life.put_in(GuestMessage { body, permit })
+    }
+
+    /// Runs a turn of the guest on the caller's thread, which saves a message and two wake-ups. Does nothing if the shard is busy or
+    /// stopped, or its guest is not a `G`. The turn must not wait; a panic in it restarts the shard.
+    pub fn try_turn<G: Any>(&self, turn: impl FnOnce(&mut G, &mut GuestWorld<'_>)) {
+        self.port.try_visit(|guest, world| {
+            if let Some(guest) = guest.as_any().and_then(<dyn Any>::downcast_mut) {
+                turn(guest, world);
+            }
+        });
     }
 
     /// Has the guest take a turn soon, if a life runs; there is at most one wake under way.

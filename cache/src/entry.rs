@@ -8,6 +8,9 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use crate::quota::EntryOwner;
 use crate::time::Now;
 
@@ -112,6 +115,14 @@ pub(crate) fn charge(key_bytes: usize, value_bytes: usize) -> u64 {
         .saturating_add(ENTRY_OVERHEAD_BYTES)
 }
 
+/// Hashes a key for the index. The seed is the part of the key that a domain's secret determines, so clients cannot choose names
+/// that collide.
+fn hash(at: EntryBox, key: &[u8]) -> u64 {
+    let secret = key.get(16..).and_then(<[u8]>::first_chunk).copied();
+    let seed = u64::from_le_bytes(secret.unwrap_or_default());
+    xxh3_64_with_seed(key, seed ^ u64::from(at.0))
+}
+
 /// The entries of one box.
 #[derive(Debug, Default)]
 struct Content {
@@ -131,6 +142,8 @@ struct Owned {
 #[derive(Debug, Default)]
 pub(crate) struct Entries {
     boxes: BTreeMap<EntryBox, Content>,
+    /// Every entry with the hash of its box and key, so that the index grows without reading keys.
+    index: HashTable<(u64, EntryId)>,
     places: Vec<Option<Place>>,
     vacant: Vec<EntryId>,
     /// Cached entries by last use.
@@ -163,7 +176,12 @@ impl Entries {
     }
 
     pub(crate) fn find(&self, at: EntryBox, key: &[u8]) -> Option<EntryId> {
-        self.boxes.get(&at)?.keys.get(key).copied()
+        let hash = hash(at, key);
+        let is_here = |place: &Place| place.at == at && *place.key == *key;
+        let found = self.index.find(hash, |(known, id)| {
+            *known == hash && self.place(*id).is_some_and(is_here)
+        });
+        found.map(|(_, id)| *id)
     }
 
     pub(crate) fn get(&self, id: EntryId) -> Option<&Entry> {
@@ -183,9 +201,10 @@ impl Entries {
     pub(crate) fn touch(&mut self, id: EntryId) {
         self.clock += 1;
         if let Some(place) = self.places.get_mut(id.0).and_then(Option::as_mut)
-            && self.cached.remove(&place.used).is_some()
+            && place.entry.class == EntryClass::Cached
         {
             let used = std::mem::replace(&mut place.used, self.clock);
+            self.cached.remove(&used);
             self.cached.insert(self.clock, id);
             if let Some(owned) = self.owned.get_mut(&EntryOwner::of(&place.key)) {
                 owned.cached.remove(&used);
@@ -201,15 +220,34 @@ impl Entries {
             self.places.push(None);
             EntryId(self.places.len() - 1)
         });
+        let (key, hash): (Arc<[u8]>, _) = (key.into(), hash(at, key));
+        self.index.insert_unique(hash, (hash, id), |it| it.0);
+        let content = self.boxes.entry(at).or_default();
+        content.keys.insert(Arc::clone(&key), id);
+        self.set_due(at, id, None, entry.expires);
+        self.occupy(id, (at, key), entry);
+    }
+
+    /// Stores an entry in the place of another.
+    pub(crate) fn replace(&mut self, id: EntryId, entry: Entry) {
+        self.clock += 1;
+        if let Some(old) = self.vacate(id) {
+            self.set_due(old.at, id, old.entry.expires, entry.expires);
+            self.occupy(id, (old.at, old.key), entry);
+        }
+    }
+
+    /// Puts an entry into an empty place, and charges it.
+    fn occupy(&mut self, id: EntryId, (at, key): (EntryBox, Arc<[u8]>), entry: Entry) {
+        let owned = self.owned.entry(EntryOwner::of(&key)).or_default();
         let place = Place {
             at,
-            key: key.into(),
+            key,
             entry,
             used: self.clock,
         };
         self.len += 1;
         self.bytes += place.bytes();
-        let owned = self.owned.entry(EntryOwner::of(key)).or_default();
         owned.bytes += place.bytes();
         match place.entry.class {
             EntryClass::Cached => {
@@ -221,13 +259,9 @@ impl Entries {
                 owned.kept_bytes += place.bytes();
             }
         }
-        let content = self.boxes.entry(at).or_default();
-        content.keys.insert(Arc::clone(&place.key), id);
-        let expires = place.entry.expires;
         if let Some(slot) = self.places.get_mut(id.0) {
             *slot = Some(place);
         }
-        self.set_due(at, id, None, expires);
     }
 
     /// Gives an entry another end.
@@ -239,9 +273,9 @@ impl Entries {
         }
     }
 
-    pub(crate) fn remove(&mut self, id: EntryId) -> Option<Entry> {
+    /// Undoes [`Self::occupy`].
+    fn vacate(&mut self, id: EntryId) -> Option<Place> {
         let place = self.places.get_mut(id.0)?.take()?;
-        self.vacant.push(id);
         self.len -= 1;
         self.bytes -= place.bytes();
         let owner = EntryOwner::of(&place.key);
@@ -260,6 +294,16 @@ impl Entries {
                 self.cached.remove(&place.used);
             }
             EntryClass::Kept => self.kept_bytes -= place.bytes(),
+        }
+        Some(place)
+    }
+
+    pub(crate) fn remove(&mut self, id: EntryId) -> Option<Entry> {
+        let place = self.vacate(id)?;
+        self.vacant.push(id);
+        let hash = hash(place.at, &place.key);
+        if let Ok(indexed) = self.index.find_entry(hash, |it| it.1 == id) {
+            indexed.remove();
         }
         self.set_due(place.at, id, place.entry.expires, None);
         if let Some(content) = self.boxes.get_mut(&place.at) {
@@ -391,7 +435,7 @@ impl Entries {
             .collect();
         assert_eq!(due, self.due, "the boxes' order of time");
         let keys: usize = self.boxes.values().map(|content| content.keys.len()).sum();
-        assert_eq!(keys, self.len);
+        assert_eq!((keys, self.index.len()), (self.len, self.len));
         let timed = places.clone().filter(|place| place.entry.expires.is_some());
         let due: usize = self.boxes.values().map(|content| content.due.len()).sum();
         assert_eq!(timed.count(), due);

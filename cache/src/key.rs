@@ -406,16 +406,12 @@ fn hash_tag(key: &[u8]) -> &[u8] {
     tag.filter(|tag| !tag.is_empty()).unwrap_or(key)
 }
 
-/// Polynomial 0x1021, initial value 0, no reflection. Keys are short, so eight shifts a byte do.
+/// Polynomial 0x1021, initial value 0, no reflection. The shifts are the polynomial's terms, applied to a whole byte at once.
 fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc: u16, byte| {
-        (0..8).fold(crc ^ u16::from(*byte) << 8, |crc, _| {
-            if crc & 0x8000 == 0 {
-                crc << 1
-            } else {
-                crc << 1 ^ 0x1021
-            }
-        })
+        let top = crc >> 8 ^ u16::from(*byte);
+        let top = top ^ top >> 4;
+        crc << 8 ^ top << 12 ^ top << 5 ^ top
     })
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ultrakv_actors::{Domain, DomainTag};
-use ultrakv_cache::ArenaId;
+use ultrakv_cache::{ArenaId, EffectiveDomain};
 use ultrakv_cluster_protocol::metadata::{Services, Sharing};
 
 use crate::block::domain_of;
@@ -42,6 +42,8 @@ pub(crate) struct Held {
     pub(crate) arena: ArenaId,
     pub(crate) tag: DomainTag,
     pub(crate) generation: u64,
+    /// The domain of callers without a salt.
+    unsalted: EffectiveDomain,
 }
 
 /// One that was purged, or whose last service went: its arena is to be closed.
@@ -81,6 +83,7 @@ impl Domains {
                     arena: open(),
                     tag: keyring.tag(generation),
                     generation,
+                    unsalted: keyring.effective(b""),
                 },
             };
             next.held.insert(sharing.clone(), held);
@@ -109,7 +112,7 @@ impl Domains {
         let (keyring, held) = found.ok_or_else(|| UnknownService {
             service: service.to_owned(),
         })?;
-        let effective = keyring.effective(salt.unwrap_or_default().as_bytes());
+        let effective = salt.map_or(held.unsalted, |salt| keyring.effective(salt.as_bytes()));
         Ok(Domain::new(effective, held.arena, held.tag))
     }
 

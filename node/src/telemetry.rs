@@ -1,5 +1,7 @@
 //! Sets up logging to stderr and the metrics recorder behind `/metrics`.
 
+mod span_fields;
+
 use std::io::{self, IsTerminal as _};
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -71,6 +73,7 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
                 .json()
                 .flatten_event(true)
                 .with_span_list(false)
+                .fmt_fields(span_fields::SpanFields)
                 .with_writer(io::stderr),
         )
         .try_init()

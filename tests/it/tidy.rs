@@ -109,6 +109,7 @@ const PURE: &[Pure] = &[
         folder: "cache",
         dependencies: &[
             "blake3",
+            "hashbrown",
             "thiserror",
             "twox-hash",
             "xxhash-rust",
@@ -121,6 +122,7 @@ const PURE: &[Pure] = &[
         dependencies: &[
             "bytes",
             "getrandom",
+            "itoa",
             "rmp-serde",
             "serde",
             "thiserror",

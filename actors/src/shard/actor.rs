@@ -1,10 +1,12 @@
 //! The shard actor: turns each message into one or two events and one response. Once running, it must never wait.
+//!
+//! Its state is behind a lock, so that between two messages a caller can give the guest a turn on its own thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use ultrakv_cache::{
     BlockKey, Demotion, Effect, Event, Leeway, Lent, PutRefusal, ReservationId, Shrink, Term,
     Ticket,
@@ -31,22 +33,27 @@ pub(crate) struct ShardActor;
 
 impl Actor for ShardActor {
     type Msg = ShardMsg;
-    type State = ShardState;
+    type State = Arc<Mutex<ShardState>>;
     type Arguments = (ShardLink, BootId);
 
     async fn pre_start(
         &self,
         myself: ActorRef<ShardMsg>,
         (link, boot_id): (ShardLink, BootId),
-    ) -> Result<ShardState, ActorProcessingErr> {
+    ) -> Result<Self::State, ActorProcessingErr> {
         // The life before this one may still be giving its memory back.
         let memory = Arc::clone(&link.port.memory).lock_owned().await;
-        let (life, end) = Life::new(boot_id, myself);
-        let mut state = ShardState::new(link, life, end, memory);
+        let shared = Arc::new_cyclic(|state| {
+            let (life, end) = Life::new(boot_id, myself, state.clone());
+            Mutex::new(ShardState::new(link, life, end, memory))
+        });
+        let mut state = shared.lock().await;
         // From here on messages are kept in the mailbox: whoever waits for this start may ask.
         state.link.port.begin(Arc::clone(&state.life));
         state.visit(|_, _| {});
-        Ok(state)
+        state.is_in_step = false;
+        drop(state);
+        Ok(shared)
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm a message, and nothing else")]
@@ -54,8 +61,13 @@ impl Actor for ShardActor {
         &self,
         _myself: ActorRef<ShardMsg>,
         message: ShardMsg,
-        state: &mut ShardState,
+        shared: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
+        let mut locked = shared.lock().await;
+        let (state, mut goes_on) = (&mut *locked, false);
+        if std::mem::replace(&mut state.is_in_step, true) {
+            return Err("the guest panicked on a caller's thread".into());
+        }
         match message {
             ShardMsg::Match(ask) => answer(state, ask, match_chain),
             ShardMsg::Contains(ask) => answer(state, ask, |state, keys| {
@@ -115,15 +127,11 @@ impl Actor for ShardActor {
             }),
             ShardMsg::Guest => {
                 let messages = state.life.take_inbox();
-                if state.visit(|guest, world| guest.handle(messages, world)) {
-                    let_others_run().await;
-                }
+                goes_on = state.visit(|guest, world| guest.handle(messages, world));
             }
             ShardMsg::GuestTick => {
                 state.is_ticking = false;
-                if state.visit(|guest, world| guest.tick(world)) {
-                    let_others_run().await;
-                }
+                goes_on = state.visit(|guest, world| guest.tick(world));
             }
             ShardMsg::Evict(ask) => answer(state, ask, |state, turn| {
                 state.has_turn = true;
@@ -151,6 +159,11 @@ impl Actor for ShardActor {
                 let _ = begun.send(());
                 let _ = until.await;
             }
+        }
+        state.is_in_step = false;
+        drop(locked);
+        if goes_on {
+            let_others_run().await;
         }
         Ok(())
     }

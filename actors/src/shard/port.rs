@@ -2,6 +2,7 @@
 //!
 //! Handles and the eviction actor reach a shard only through its port. Each restart installs a new [`Life`] in it.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,14 +16,18 @@ use ultrakv_cache::{Budget, LeaseId, PolicyKind};
 
 use super::message::{Ask, ShardMsg};
 use super::meters::NotAdmitted;
+use super::state::ShardState;
 use crate::clock::{Clock, Deadline};
 use crate::device::{Device, Region, TierError};
-use crate::guest::GuestMessage;
+use crate::guest::{GuestMessage, GuestWorld, ShardGuest};
 use crate::handle::{Gate, Permit};
 use crate::plan::ShardPlan;
 use crate::telemetry;
 use crate::telemetry::ROUTE;
 use crate::{BootId, RequestError};
+
+/// How often a caller tries for a busy shard before it uses the mailbox. That takes a few microseconds, as does a window of requests.
+const TRIES_MAX: u32 = 256;
 
 /// What an operator may change while the node runs; every life begins with it.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +72,7 @@ pub(crate) struct ShardPort {
 pub(crate) struct Life {
     pub(crate) boot_id: BootId,
     actor: ActorRef<ShardMsg>,
+    state: Weak<tokio::sync::Mutex<ShardState>>,
     /// Closes when the life's state is dropped.
     over: watch::Receiver<()>,
     /// Leases whose readers are done. At most one message says that there are some, so the mailbox
@@ -122,6 +128,27 @@ impl ShardPort {
     /// The present life; none before the first one.
     pub(crate) fn life(&self) -> Result<Arc<Life>, RequestError> {
         self.life.load_full().ok_or(RequestError::Stopped)
+    }
+
+    /// Gives the guest a turn on this thread, unless the shard is busy or has stopped.
+    pub(crate) fn try_visit(&self, turn: impl FnOnce(&mut dyn ShardGuest, &mut GuestWorld<'_>)) {
+        let life = self.life.load();
+        let Some(shared) = life.as_ref().and_then(|life| life.state.upgrade()) else {
+            return;
+        };
+        let mut tries =
+            (0..TRIES_MAX).map(|_| shared.try_lock().map_err(|_| std::hint::spin_loop()));
+        let Some(mut state) = tries.find_map(Result::ok) else {
+            return;
+        };
+        if std::mem::replace(&mut state.is_in_step, true) {
+            return;
+        }
+        match catch_unwind(AssertUnwindSafe(|| state.visit(turn))) {
+            Ok(_) => state.is_in_step = false,
+            // The actor fails at its next message, and is restarted.
+            Err(_) => state.life.wake_guest(),
+        }
     }
 
     /// Makes a life the present one.
@@ -209,11 +236,13 @@ impl Life {
     pub(crate) fn new(
         boot_id: BootId,
         actor: ActorRef<ShardMsg>,
+        state: Weak<tokio::sync::Mutex<ShardState>>,
     ) -> (Arc<Self>, watch::Sender<()>) {
         let (end, over) = watch::channel(());
         let life = Self {
             boot_id,
             actor,
+            state,
             over,
             released: Mutex::default(),
             inbox: Mutex::new(Some(Vec::new())),

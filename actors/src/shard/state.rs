@@ -1,6 +1,6 @@
 //! The state of one shard incarnation: its state machine, its arenas, and the execution of effects.
 //!
-//! Everything here runs between two messages, so it holds no lock and never waits. It never touches a payload.
+//! Everything here runs in one step of the shard, so it never waits. It never touches a payload.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -62,6 +62,8 @@ pub(crate) struct ShardState {
     pub(super) has_turn: bool,
     /// A tick is on its way to the guest.
     pub(super) is_ticking: bool,
+    /// Set during a step, and so left set by a panic. The state is not used again after that.
+    pub(super) is_in_step: bool,
     guest: Option<Box<dyn ShardGuest>>,
     /// The quotas that the state machine knows.
     quotas: Arc<ShardQuotas>,
@@ -102,6 +104,7 @@ impl ShardState {
             meters,
             has_turn: false,
             is_ticking: false,
+            is_in_step: true,
             guest: None,
             quotas: Arc::default(),
             regions: BTreeMap::new(),

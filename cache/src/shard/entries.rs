@@ -51,12 +51,13 @@ impl EntryTable<'_> {
         if !shard.make_entry_room(bytes, replaced) {
             return Err(EntryFull);
         }
-        if let Some(replaced) = replaced {
-            shard.drop_entry(replaced);
+        let freed = replaced.map_or(0, |id| shard.entries.bytes_of(id));
+        shard.usage.bytes = shard.usage.bytes - freed + bytes;
+        shard.usage.entry_bytes = shard.usage.entry_bytes - freed + bytes;
+        match replaced {
+            Some(id) => shard.entries.replace(id, entry),
+            None => shard.entries.insert(at, key, entry),
         }
-        shard.usage.bytes += bytes;
-        shard.usage.entry_bytes += bytes;
-        shard.entries.insert(at, key, entry);
         self.settle();
         Ok(())
     }

@@ -19,6 +19,7 @@ mod extension;
 mod log;
 mod note;
 mod pace;
+mod replicas;
 mod replies;
 mod round_robin;
 mod slot_states;
@@ -33,6 +34,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use self::log::EntryLog;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+pub(super) use extension::direct::Direct;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
 pub(super) use extension::scan::{Names, SLOT_SHIFT, Scan};
 use extension::{ExtensionMsg, ShardExtension};
@@ -365,6 +367,25 @@ impl Shared {
         if ack == EntryAck::Disk && self.log.get().is_none() {
             // The sender's metadata is behind. It retries, and then refuses the write itself.
             return Err(SubmitError::Unsent(RequestError::Stopped));
+        }
+        if !self.words.is_newer(slot, request.epoch) {
+            tokio::task::consume_budget().await;
+            let mut call = [Direct {
+                slot,
+                name: &request.key.name,
+                op: request.op.clone(),
+                answer: None,
+            }];
+            self.serve_now(&request.key, &mut call, ack, deadline);
+            if let [
+                Direct {
+                    answer: Some(answer),
+                    ..
+                },
+            ] = call
+            {
+                return Ok(answer);
+            }
         }
         let bytes = u64::try_from(payload_bytes).unwrap_or(u64::MAX);
         let permit = port.request(bytes).map_err(SubmitError::Unsent)?;

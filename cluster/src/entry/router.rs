@@ -387,7 +387,7 @@ impl Inner {
         tracing::debug!(target: ROUTE, slot, owner = node, "sending the request to the slot's owner");
         match owner {
             Some(owner) if owner.node == self.me => self.here(slot, request, deadline).await,
-            Some(owner) => self.there(slot, owner, &request, deadline).await,
+            Some(owner) => Box::pin(self.there(slot, owner, &request, deadline)).await,
             None => Attempt::Again(Cause::Unserved),
         }
     }

@@ -42,12 +42,12 @@ impl Draw {
 /// When a bucket is full again.
 #[derive(Clone, Copy, Default)]
 struct Bucket {
-    full_at_us: u64,
+    full_at_ns: u64,
 }
 
 impl Record for Bucket {
     fn over_at(&self) -> Now {
-        Now(self.full_at_us.div_ceil(1_000))
+        Now(self.full_at_ns.div_ceil(1_000_000))
     }
 }
 
@@ -72,49 +72,49 @@ impl Meter {
         now: Now,
         wants: impl FnOnce(u32) -> u32,
     ) -> Draw {
-        let (window_us, each_us) = spans(rate);
-        let now_us = now.0.saturating_mul(1_000);
+        let (window_ns, each_ns) = spans(rate);
+        let now_ns = now.0.saturating_mul(1_000_000);
         let bucket = self.buckets.of(client);
         // A rate that was lowered leaves nobody waiting longer than its own window.
-        let missing_us = bucket.full_at_us.saturating_sub(now_us).min(window_us);
-        let there = whole((window_us - missing_us) / each_us).min(rate.requests);
+        let missing_ns = bucket.full_at_ns.saturating_sub(now_ns).min(window_ns);
+        let there = whole((window_ns - missing_ns) / each_ns).min(rate.requests);
         let taken = wants(there).min(there);
-        let missing_us = missing_us + u64::from(taken) * each_us;
-        bucket.full_at_us = now_us.saturating_add(missing_us);
+        let missing_ns = missing_ns + u64::from(taken) * each_ns;
+        bucket.full_at_ns = now_ns.saturating_add(missing_ns);
         let left = there - taken;
-        let wait_us = (missing_us + each_us).saturating_sub(window_us);
+        let wait_ns = missing_ns.saturating_add(each_ns).saturating_sub(window_ns);
         Draw {
             taken,
             left,
             wait_ms: if left == 0 {
-                wait_us.div_ceil(1_000).max(1)
+                wait_ns.div_ceil(1_000_000).max(1)
             } else {
                 0
             },
-            full_ms: missing_us.div_ceil(1_000),
+            full_ms: missing_ns.div_ceil(1_000_000),
         }
     }
 
     /// Takes out what was used already, whether it is there or not.
     pub(super) fn charge(&mut self, client: &ClientKey, rate: Rate, now: Now, used: u32) -> Draw {
-        let (window_us, each_us) = spans(rate);
-        let now_us = now.0.saturating_mul(1_000);
+        let (window_ns, each_ns) = spans(rate);
+        let now_ns = now.0.saturating_mul(1_000_000);
         let bucket = self.buckets.of(client);
-        let owed_us = u64::from(used).saturating_mul(each_us);
-        let missing_us = bucket.full_at_us.saturating_sub(now_us);
-        let missing_us = missing_us.saturating_add(owed_us);
-        bucket.full_at_us = now_us.saturating_add(missing_us);
-        let left = whole(window_us.saturating_sub(missing_us) / each_us).min(rate.requests);
-        let wait_us = missing_us.saturating_add(each_us).saturating_sub(window_us);
+        let owed_ns = u64::from(used).saturating_mul(each_ns);
+        let missing_ns = bucket.full_at_ns.saturating_sub(now_ns);
+        let missing_ns = missing_ns.saturating_add(owed_ns);
+        bucket.full_at_ns = now_ns.saturating_add(missing_ns);
+        let left = whole(window_ns.saturating_sub(missing_ns) / each_ns).min(rate.requests);
+        let wait_ns = missing_ns.saturating_add(each_ns).saturating_sub(window_ns);
         Draw {
             taken: used,
             left,
             wait_ms: if left == 0 {
-                wait_us.div_ceil(1_000).max(1)
+                wait_ns.div_ceil(1_000_000).max(1)
             } else {
                 0
             },
-            full_ms: missing_us.div_ceil(1_000),
+            full_ms: missing_ns.div_ceil(1_000_000),
         }
     }
 
@@ -124,11 +124,11 @@ impl Meter {
     }
 }
 
-/// The time in which a bucket fills, and that in which one of it flows in, in microseconds.
+/// The time in which a bucket fills, and that in which one of it flows in, in nanoseconds.
 fn spans(rate: Rate) -> (u64, u64) {
-    let window_us = u64::try_from(rate.window.as_micros()).unwrap_or(u64::MAX);
-    let each_us = (window_us / u64::from(rate.requests.max(1))).max(1);
-    (window_us, each_us)
+    let window_ns = u64::try_from(rate.window.as_nanos()).unwrap_or(u64::MAX);
+    let each_ns = (window_ns / u64::from(rate.requests.max(1))).max(1);
+    (window_ns, each_ns)
 }
 
 fn whole(count: u64) -> u32 {

@@ -27,10 +27,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, Method};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use ultrakv_config::ADMIN_SERVICE;
 
@@ -213,26 +212,33 @@ pub(crate) struct Guard {
     pub(crate) access: Access,
 }
 
-/// The layer in front of every route of a door. It leaves whom it knows in the answer too, for whoever writes down what happened.
-pub(crate) async fn guard(State(guard): State<Guard>, request: Request, next: Next) -> Response {
-    let (mut parts, body) = request.into_parts();
-    let admitted = guard.admit(&mut parts, body).await;
-    let address = parts.extensions.get::<ClientAddress>().copied();
-    let caller = parts.extensions.get::<Caller>().cloned();
-    let mut response = match admitted {
-        Ok(body) => next.run(Request::from_parts(parts, body)).await,
-        Err(problem) => problem.into_response(),
-    };
-    if let Some(address) = address {
-        response.extensions_mut().insert(address);
-    }
-    if let Some(caller) = caller {
-        response.extensions_mut().insert(caller);
-    }
-    response
-}
-
 impl Guard {
+    /// Checks a request before its route. The response carries the caller and its address, for the audit log.
+    pub(crate) async fn hold<F: Future<Output = Response>>(
+        &self,
+        request: Request,
+        next: impl FnOnce(Request) -> F,
+    ) -> Response {
+        let (mut parts, body) = request.into_parts();
+        let admitted = self.admit(&mut parts, body).await;
+        let address = parts.extensions.get::<ClientAddress>().copied();
+        let caller = parts.extensions.get::<Caller>().cloned();
+        let mut response = match admitted {
+            Ok(body) => next(Request::from_parts(parts, body)).await,
+            Err(problem) => problem.into_response(),
+        };
+        if response.status().is_success() && !crate::edge::is_audited() {
+            return response;
+        }
+        if let Some(address) = address {
+            response.extensions_mut().insert(address);
+        }
+        if let Some(caller) = caller {
+            response.extensions_mut().insert(caller);
+        }
+        response
+    }
+
     /// Finds out where the request comes from and, unless the route is public, who sends it; gives its body back to be read on.
     async fn admit(&self, parts: &mut Parts, body: Body) -> Result<Body, Problem> {
         let places = self.access.places(self.door);
@@ -265,7 +271,7 @@ impl Guard {
             return Ok(body);
         }
         let target = (&parts.method, &parts.uri);
-        let (caller, digest) = self.access.signer(self.door, asked, target).await?;
+        let (caller, digest) = Box::pin(self.access.signer(self.door, asked, target)).await?;
         parts.extensions.insert(caller);
         Ok(Body::new(signature::SignedBody::new(body, digest)))
     }

@@ -3,19 +3,19 @@
 //! Every failure, including a panic, is returned as a problem with the request id, in the error format of its path. Logs and
 //! metrics use the route pattern, never the path, so that they contain no keys or prompts.
 
+mod meters;
 pub mod trace;
 
 use std::cell::Cell;
 
-use axum::extract::{FromRequestParts, MatchedPath, Request, State};
+use axum::extract::{FromRequestParts, MatchedPath, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use axum::middleware::Next;
 use axum::response::Response;
 use tracing::Instrument;
 use ultrakv_actors::clock::Clock;
-use uuid::Uuid;
 
+use self::meters::Meters;
 pub use self::trace::{TRACEPARENT, onward};
 use crate::audit::{Audit, Record};
 use crate::auth::{Caller, ClientAddress, Door};
@@ -43,14 +43,18 @@ pub struct RequestId(HeaderValue);
 impl RequestId {
     /// The client's id when it is short and plain, else a new one. An odd id is replaced, not refused: it is a courtesy to
     /// the client's own logs and no reason to fail.
-    fn of(headers: &HeaderMap) -> Self {
+    fn of(headers: &HeaderMap, clock: &Clock) -> Self {
         let plain = |value: &&HeaderValue| {
             let bytes = value.as_bytes();
             let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:/+=".contains(byte);
             (1..=REQUEST_ID_CHARS_MAX).contains(&bytes.len()) && bytes.iter().all(allowed)
         };
         let sent = headers.get(REQUEST_ID).filter(plain).cloned();
-        let made = || HeaderValue::from_str(&Uuid::now_v7().to_string()).ok();
+        let made = || {
+            let id = uuid::Builder::from_unix_timestamp_millis(clock.unix().0, &rand::random());
+            let mut text = uuid::Uuid::encode_buffer();
+            HeaderValue::from_str(id.as_uuid().hyphenated().encode_lower(&mut text)).ok()
+        };
         Self(
             sent.or_else(made)
                 .unwrap_or_else(|| HeaderValue::from_static("unknown")),
@@ -78,11 +82,11 @@ impl<S: Send + Sync> FromRequestParts<S> for RequestId {
 pub struct Elsewhere;
 
 /// What the edge of one door needs.
-#[derive(Debug, Clone)]
 pub(crate) struct Edge {
-    pub(crate) door: Door,
-    pub(crate) clock: Clock,
-    pub(crate) audit: Audit,
+    door: Door,
+    clock: Clock,
+    audit: Audit,
+    meters: Meters,
 }
 
 tokio::task_local! {
@@ -94,71 +98,83 @@ pub fn audit_this() {
     let _no_request = IS_AUDITED.try_with(|is_audited| is_audited.set(true));
 }
 
-/// The layer itself.
-pub(crate) async fn edge(State(edge): State<Edge>, mut request: Request, next: Next) -> Response {
-    let stopwatch = edge.clock.stopwatch();
-    let id = RequestId::of(request.headers());
-    let trace = trace::Trace::of(request.headers());
-    let shape = Shape::of(request.uri().path());
-    let language = language::preferred(request.headers());
-    let route = route(&request);
-    let method = method_name(request.method());
-    let generates = GENERATING_ROUTES.contains(&&*route);
-    let is_audited = edge.door.is_audited(request.method(), request.uri().path());
-    request.extensions_mut().insert(id.clone());
-    let peer = request
-        .extensions()
-        .get::<Peer>()
-        .map(|Peer(address)| *address);
-    let span = tracing::info_span!(
-        "request", door = edge.door.name(), method, route = %route, request_id = id.as_str(),
-        trace_id = trace.id(), peer = peer.map(tracing::field::display),
-    );
+/// Whether the request that is being answered goes to the audit log even if it succeeds.
+pub(crate) fn is_audited() -> bool {
+    IS_AUDITED.try_with(Cell::get).unwrap_or(false)
+}
 
-    let answer = trace::within(trace, &id, next.run(request));
-    let answer = IS_AUDITED.scope(Cell::new(is_audited), async {
-        (answer.await, IS_AUDITED.with(Cell::get))
-    });
-    let (response, is_audited) = answer.instrument(span.clone()).await;
-
-    let status = response.status();
-    if is_audited || is_refusal(&response) {
-        let about = AuditedRequest {
-            door: edge.door,
-            method,
-            route: &route,
-            id: &id,
-            at_unix_ms: edge.clock.unix().0,
-        };
-        edge.audit.say(&about.record(&response));
-    }
-    let mut response = shaped(response, (shape, language), &id);
-    let elapsed = stopwatch.elapsed();
-    let elapsed_ms = f64::from(u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)) / 1_000.0;
-    span.in_scope(|| {
-        if status.is_server_error() {
-            tracing::warn!(status = status.as_u16(), elapsed_ms, "request failed");
-        } else {
-            tracing::debug!(status = status.as_u16(), elapsed_ms, "request answered");
+impl Edge {
+    pub(crate) fn new(door: Door, clock: Clock, audit: Audit) -> Self {
+        Self {
+            door,
+            clock,
+            audit,
+            meters: Meters::default(),
         }
-    });
-    let labels = [
-        ("door", edge.door.name().into()),
-        ("route", route),
-        ("method", method.into()),
-        (
-            "status",
-            metrics::SharedString::from(status.as_u16().to_string()),
-        ),
-    ];
-    let duration_labels = [labels[0].clone(), labels[1].clone()];
-    metrics::counter!("ultrakv_http_requests_total", &labels).increment(1);
-    metrics::histogram!("ultrakv_http_request_duration_seconds", &duration_labels).record(elapsed);
-    if generates {
-        metrics::histogram!("kv_cache_request_duration_seconds").record(elapsed);
     }
-    response.headers_mut().insert(REQUEST_ID, id.0);
-    response
+
+    /// Names a request, passes it on, and logs and counts its response.
+    pub(crate) async fn hold<F: Future<Output = Response>>(
+        &self,
+        mut request: Request,
+        next: impl FnOnce(Request) -> F,
+    ) -> Response {
+        let stopwatch = self.clock.stopwatch();
+        let id = RequestId::of(request.headers(), &self.clock);
+        let trace = trace::Trace::of(request.headers());
+        let shape = Shape::of(request.uri().path());
+        let language = language::preferred(request.headers());
+        // The route's pattern: a bounded set, unlike paths.
+        let matched = request.extensions().get::<MatchedPath>().cloned();
+        let route = matched.as_ref().map_or("unmatched", MatchedPath::as_str);
+        let method = method_name(request.method());
+        let generates = GENERATING_ROUTES.contains(&route);
+        let is_audited = self.door.is_audited(request.method(), request.uri().path());
+        request.extensions_mut().insert(id.clone());
+        let peer = request
+            .extensions()
+            .get::<Peer>()
+            .map(|Peer(address)| *address);
+        let span = tracing::info_span!(
+            "request", door = self.door.name(), method, route = %route, request_id = id.as_str(),
+            trace_id = trace.id(), peer = peer.map(tracing::field::display),
+        );
+
+        let answer = trace::within(trace, &id, next(request));
+        let answer = IS_AUDITED.scope(Cell::new(is_audited), async {
+            (answer.await, IS_AUDITED.with(Cell::get))
+        });
+        let (response, is_audited) = answer.instrument(span.clone()).await;
+
+        let status = response.status();
+        if is_audited || is_refusal(&response) {
+            let about = AuditedRequest {
+                door: self.door,
+                method,
+                route,
+                id: &id,
+                at_unix_ms: self.clock.unix().0,
+            };
+            self.audit.say(&about.record(&response));
+        }
+        let mut response = shaped(response, (shape, language), &id);
+        let elapsed = stopwatch.elapsed();
+        let elapsed_ms =
+            f64::from(u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)) / 1_000.0;
+        let code = status.as_u16();
+        if status.is_server_error() {
+            span.in_scope(|| tracing::warn!(status = code, elapsed_ms, "request failed"));
+        } else if tracing::enabled!(tracing::Level::DEBUG) {
+            span.in_scope(|| tracing::debug!(status = code, elapsed_ms, "request answered"));
+        }
+        self.meters
+            .record((self.door, route, method), status, elapsed);
+        if generates {
+            metrics::histogram!("kv_cache_request_duration_seconds").record(elapsed);
+        }
+        response.headers_mut().insert(REQUEST_ID, id.0);
+        response
+    }
 }
 
 /// The request that an audit record describes.
@@ -206,7 +222,7 @@ fn is_refusal(response: &Response) -> bool {
 /// What a panic in a handler is answered with. The panic itself was logged by the panic hook, within the request's span.
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the signature is tower-http's"
+    reason = "it takes what `catch_unwind` returns"
 )]
 pub fn panicked(cause: Box<dyn std::any::Any + Send + 'static>) -> Response {
     let said = cause.downcast_ref::<&str>().copied();
@@ -276,12 +292,6 @@ fn is_plain_text(response: &Response) -> bool {
     content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/plain"))
 }
 
-/// The route's pattern: a bounded set, unlike paths.
-fn route(request: &Request) -> metrics::SharedString {
-    let matched = request.extensions().get::<MatchedPath>();
-    matched.map_or("unmatched".into(), |path| path.as_str().to_owned().into())
-}
-
 /// The method when it is one of HTTP's own: a bounded set, unlike what clients may send.
 fn method_name(method: &axum::http::Method) -> &'static str {
     const KNOWN: [&str; 7] = ["GET", "POST", "PUT", "DELETE", "HEAD", "OPTIONS", "PATCH"];
@@ -299,14 +309,23 @@ mod tests {
     fn a_plain_id_is_kept_and_an_odd_one_replaced() {
         let check = |sent: &'static str, kept: bool| {
             let headers = HeaderMap::from_iter([(REQUEST_ID, HeaderValue::from_static(sent))]);
-            assert_eq!(RequestId::of(&headers).as_str() == sent, kept, "{sent}");
+            assert_eq!(
+                RequestId::of(&headers, &Clock::manual()).as_str() == sent,
+                kept,
+                "{sent}"
+            );
         };
         check("7d9f0f4e-1", true);
         check("trace:abc/1.2_3", true);
         check("", false);
         check("two words", false);
         check("<script>", false);
-        assert_eq!(RequestId::of(&HeaderMap::new()).as_str().len(), 36);
+        assert_eq!(
+            RequestId::of(&HeaderMap::new(), &Clock::manual())
+                .as_str()
+                .len(),
+            36
+        );
     }
 
     #[test]

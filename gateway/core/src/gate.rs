@@ -11,7 +11,7 @@ use crate::audit::Record;
 use crate::auth::{Access, Caller, Door, Verb};
 use crate::limits::Limits;
 use crate::limits::quota::ByteMeter;
-use crate::limits::rate::RateGate;
+use crate::limits::rate::{Claim, RateGate};
 use crate::problem::Problem;
 
 /// What a client presents, once for its connection.
@@ -36,6 +36,20 @@ pub struct Gate {
     pub limits: Limits,
     /// The time of audit records.
     pub clock: Clock,
+}
+
+/// A caller and where its requests are counted.
+pub struct Account {
+    caller: Caller,
+    claim: Option<Claim>,
+}
+
+impl Account {
+    /// Whose it is.
+    #[must_use]
+    pub const fn caller(&self) -> &Caller {
+        &self.caller
+    }
 }
 
 /// An admitted request. It counts as in progress until this is dropped, and its bytes are charged then.
@@ -88,20 +102,32 @@ impl Gate {
         caller
     }
 
+    /// The account of a caller, which a connection can keep while its caller stays the same.
+    #[must_use]
+    pub fn account(&self, caller: Caller) -> Account {
+        let claim = self.rates.block_claim(&caller);
+        Account { caller, claim }
+    }
+
     /// Counts one request for blocks.
     ///
     /// # Errors
     /// 429 beyond a rate, a quota, or the limit on requests in progress.
-    pub async fn charge(&self, caller: &Caller) -> Result<Admitted, Problem> {
+    pub async fn charge(&self, account: &Account) -> Result<Admitted, Problem> {
         Ok(Admitted {
             _permit: self.limits.enter()?,
-            tab: self.rates.count_blocks(caller).await?,
+            tab: self
+                .rates
+                .count_blocks(&account.caller, account.claim.as_ref())
+                .await?,
         })
     }
 
     /// Counts requests that ran under the admission of another. What exceeds a rate delays the next admission.
-    pub async fn charge_further(&self, caller: &Caller, requests: u32) {
-        self.rates.charge_blocks(caller, requests).await;
+    pub async fn charge_further(&self, account: &Account, requests: u32) {
+        if let Some(claim) = &account.claim {
+            self.rates.charge_blocks(claim, requests).await;
+        }
     }
 }
 

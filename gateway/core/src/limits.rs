@@ -14,10 +14,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use hyper::body::{Frame, SizeHint};
@@ -170,75 +169,83 @@ pub fn connections_max(door: Door, asked: u32) -> usize {
     asked.min(possible)
 }
 
-/// The layer that holds a door to its bounds.
-pub async fn hold(State(limits): State<Limits>, request: Request, next: Next) -> Response {
-    let place = if limits.door.is_public(request.uri().path()) {
-        None
-    } else {
-        match limits.enter() {
-            Ok(place) => Some(place),
-            Err(problem) => return problem.into_response(),
-        }
-    };
-    // Uploads are checked by their routes, which know the limit on blocks too.
-    let is_upload = limits.door == Door::Http && is_upload(request.method(), request.uri().path());
-    // Archives are streamed to and from files, so neither their size nor the listener's timeout applies.
-    let is_backup = limits.door == Door::Admin && is_backup(request.method(), request.uri().path());
-    if !is_upload
-        && !is_backup
-        && declared_length(request.headers()).is_some_and(|length| length > limits.body_bytes_max)
-    {
-        discard(request.into_body());
-        return body_too_large(limits.body_bytes_max).into_response();
-    }
-    let wanted = match wanted_within(request.headers()) {
-        Ok(wanted) => wanted.unwrap_or(Duration::MAX),
-        Err(problem) => {
-            discard(request.into_body());
-            return problem.into_response();
-        }
-    };
-    let within = limits.request_timeout;
-    let (mut parts, body) = request.into_parts();
-    let deadline = parts.extensions.get::<Deadline>().copied();
-    let deadline = match deadline {
-        _ if is_backup => limits.clock.deadline(BACKUP_TIME_MAX),
-        Some(deadline) => deadline,
-        None => limits.clock.deadline(within),
-    };
-    let deadline = deadline.min(limits.clock.deadline(wanted));
-    let gate = BodyGate {
-        bytes_max: if is_upload {
-            limits.upload_bytes_max
+impl Limits {
+    /// Holds a request to the bounds.
+    pub(crate) async fn hold<F: Future<Output = Response>>(
+        &self,
+        request: Request,
+        next: impl FnOnce(Request) -> F,
+    ) -> Response {
+        let place = if self.door.is_public(request.uri().path()) {
+            None
         } else {
-            limits.body_bytes_max
-        },
-        is_upload,
-        memory: Arc::clone(&limits.body_memory),
-        parsed: Arc::default(),
-    };
-    parts.extensions.insert(deadline);
-    parts.extensions.insert(gate.clone());
-    let received = Arc::new(AtomicBool::new(body.is_end_stream()));
-    let body = Body::new(WatchedBody {
-        body,
-        received: Arc::clone(&received),
-    });
-    let answer = next.run(Request::from_parts(parts, body));
-
-    let left = limits.clock.remaining(deadline) + HANDLER_LEAD;
-    let response = match tokio::time::timeout(left, answer).await {
-        Ok(response) => response,
-        Err(_) if received.load(Ordering::Acquire) => Problem::deadline().into_response(),
-        Err(_) => body_too_slow().into_response(),
-    };
-    response.map(|body| {
-        Body::new(PermitBody {
+            match self.enter() {
+                Ok(place) => Some(place),
+                Err(problem) => return problem.into_response(),
+            }
+        };
+        // Uploads are checked by their routes, which know the limit on blocks too.
+        let is_upload =
+            self.door == Door::Http && is_upload(request.method(), request.uri().path());
+        // Archives are streamed to and from files, so neither their size nor the listener's timeout applies.
+        let is_backup =
+            self.door == Door::Admin && is_backup(request.method(), request.uri().path());
+        if !is_upload
+            && !is_backup
+            && declared_length(request.headers()).is_some_and(|length| length > self.body_bytes_max)
+        {
+            discard(request.into_body());
+            return body_too_large(self.body_bytes_max).into_response();
+        }
+        let wanted = match wanted_within(request.headers()) {
+            Ok(wanted) => wanted,
+            Err(problem) => {
+                discard(request.into_body());
+                return problem.into_response();
+            }
+        };
+        let within = self.request_timeout;
+        let (mut parts, body) = request.into_parts();
+        let deadline = parts.extensions.get::<Deadline>().copied();
+        let deadline = match deadline {
+            _ if is_backup => self.clock.deadline(BACKUP_TIME_MAX),
+            Some(deadline) => deadline,
+            None => self.clock.deadline(within),
+        };
+        let deadline = wanted.map_or(deadline, |wanted| deadline.min(self.clock.deadline(wanted)));
+        let gate = BodyGate {
+            bytes_max: if is_upload {
+                self.upload_bytes_max
+            } else {
+                self.body_bytes_max
+            },
+            is_upload,
+            memory: Arc::clone(&self.body_memory),
+            parsed: Arc::default(),
+        };
+        parts.extensions.insert(deadline);
+        parts.extensions.insert(gate.clone());
+        let received = Arc::new(AtomicBool::new(body.is_end_stream()));
+        let body = Body::new(WatchedBody {
             body,
-            _place: place,
-            _memory: gate,
+            received: Arc::clone(&received),
+        });
+        let answer = next(Request::from_parts(parts, body));
+
+        let left = self.clock.remaining(deadline) + HANDLER_LEAD;
+        let response = match tokio::time::timeout(left, answer).await {
+            Ok(response) => response,
+            Err(_) if received.load(Ordering::Acquire) => Problem::deadline().into_response(),
+            Err(_) => body_too_slow().into_response(),
+        };
+        response.map(|body| {
+            Body::new(PermitBody {
+                body,
+                _place: place,
+                _memory: gate,
+            })
         })
-    })
+    }
 }
 
 /// Whether a request starts a backup operation.

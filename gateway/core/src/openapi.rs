@@ -8,6 +8,7 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::http::header;
 use axum::response::{IntoResponse, Redirect};
+use axum::routing::{MethodRouter, get};
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{
@@ -15,7 +16,7 @@ use utoipa::openapi::{
     SecurityRequirement, Type,
 };
 use utoipa::{Modify, OpenApi};
-use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 use utoipa_swagger_ui::{Config, SwaggerUi};
 
@@ -206,8 +207,10 @@ pub async fn redoc() -> Redirect {
 
 /// An empty router that the routes of `door` are merged into, with their description.
 pub fn described<S: Clone + Send + Sync + 'static>(door: Door) -> OpenApiRouter<S> {
+    // `finish` adds the handler, once there is a document to serve.
+    let (schemas, paths, _): UtoipaMethodRouter<S> = routes!(openapi_json);
     beginning(door)
-        .routes(routes!(openapi_json))
+        .routes((schemas, paths, MethodRouter::new()))
         .routes(routes!(redoc))
 }
 
@@ -228,9 +231,8 @@ pub fn finish<S: Clone + Send + Sync + 'static>(
     let mut paths: Vec<String> = document.paths.paths.keys().cloned().collect();
     paths.push("/docs".to_owned());
     let json = document.to_pretty_json().unwrap_or_default();
-    let router = router
-        .merge(page())
-        .layer(Extension(Document(Bytes::from(json))));
+    let document = get(openapi_json).layer(Extension(Document(Bytes::from(json))));
+    let router = router.merge(page()).route("/openapi.json", document);
     (router, paths)
 }
 

@@ -2,20 +2,24 @@
 //!
 //! From the outside in: request id and error rendering, CORS, panic handling, request limits, authentication, rate limits,
 //! routes. The order matters: limits apply before a request is inspected, and rate limits need the caller's identity.
+//!
+//! The steps call each other inside one layer, because axum clones and boxes everything below a layer for each request.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::Uri;
-use axum::middleware::from_fn_with_state;
-use tower_http::catch_panic::CatchPanicLayer;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use futures::FutureExt as _;
 use ultrakv_actors::clock::Clock;
 
-use crate::auth::{self, Access, Door, Guard};
+use crate::auth::{Access, Door, Guard};
 use crate::edge::{self, Edge};
-use crate::limits::rate::{self, RateGate};
-use crate::limits::{self, Limits};
+use crate::limits::Limits;
+use crate::limits::rate::RateGate;
 
 /// What stands around the routes of one door.
 #[derive(Debug, Clone)]
@@ -40,32 +44,60 @@ impl Stack {
             let problem = edge::no_such_route(uri.path(), &paths);
             async move { problem }
         };
-        let edge = Edge {
-            door: self.door,
-            clock: self.clock,
-            audit: self.access.audit().clone(),
-        };
         let pages = self.access.places(self.door).pages();
-        let guard = Guard {
-            door: self.door,
-            access: self.access,
-        };
+        let steps = Arc::new(Steps {
+            edge: Edge::new(self.door, self.clock, self.access.audit().clone()),
+            limits: self.limits,
+            guard: Guard {
+                door: self.door,
+                access: self.access,
+            },
+            rates: self.rates,
+        });
         let routes = routes
             .fallback(unknown)
-            .method_not_allowed_fallback(edge::no_such_method)
-            .layer(from_fn_with_state(self.rates, rate::hold))
-            .layer(from_fn_with_state(guard, auth::guard))
-            // Our own extractor bounds bodies and says so in our words; axum's bound would cut in below it.
-            .layer(DefaultBodyLimit::disable())
-            .layer(from_fn_with_state(self.limits, limits::hold))
-            .layer(CatchPanicLayer::custom(edge::panicked));
+            .method_not_allowed_fallback(edge::no_such_method);
         // Browsers ask without a token whether a page may call, and want to read refusals, too.
-        let routes = match pages {
-            Some(pages) => routes.layer(pages),
-            None => routes,
-        };
-        routes.layer(from_fn_with_state(edge, edge::edge))
+        match pages {
+            Some(pages) => routes
+                .layer(from_fn_with_state(Arc::clone(&steps), inside_cors))
+                .layer(pages)
+                .layer(from_fn_with_state(steps, outside_cors)),
+            None => routes.layer(from_fn_with_state(steps, without_cors)),
+        }
     }
+}
+
+struct Steps {
+    edge: Edge,
+    limits: Limits,
+    guard: Guard,
+    rates: RateGate,
+}
+
+impl Steps {
+    /// All steps after CORS.
+    async fn check(&self, mut request: Request, next: Next) -> Response {
+        // Our own extractor bounds bodies and says so in our words; axum's bound would cut in below it.
+        DefaultBodyLimit::disable().apply(&mut request);
+        let rated = |request| self.rates.hold(request, next);
+        let guarded = |request| self.guard.hold(request, rated);
+        let limited = AssertUnwindSafe(self.limits.hold(request, guarded));
+        limited.catch_unwind().await.unwrap_or_else(edge::panicked)
+    }
+}
+
+async fn without_cors(State(steps): State<Arc<Steps>>, request: Request, next: Next) -> Response {
+    let checked = |request| steps.check(request, next);
+    steps.edge.hold(request, checked).await
+}
+
+async fn outside_cors(State(steps): State<Arc<Steps>>, request: Request, next: Next) -> Response {
+    steps.edge.hold(request, |request| next.run(request)).await
+}
+
+async fn inside_cors(State(steps): State<Arc<Steps>>, request: Request, next: Next) -> Response {
+    steps.check(request, next).await
 }
 
 #[cfg(test)]

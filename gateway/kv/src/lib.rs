@@ -23,7 +23,10 @@ use crate::upload::Pools;
 
 /// The state behind the storage APIs; cheap to clone.
 #[derive(Clone)]
-pub struct KvState {
+pub struct KvState(Arc<KvParts>);
+
+/// What the clones of a [`KvState`] share. axum clones the state several times for each request.
+pub struct KvParts {
     cluster: ClusterHandle,
     settings: Arc<Settings>,
     clock: Clock,
@@ -32,6 +35,14 @@ pub struct KvState {
     /// The chains of named blocks that are being written, by node.
     tips: Arc<Mutex<Tips<NodeId>>>,
     local_socket: Option<Arc<str>>,
+}
+
+impl std::ops::Deref for KvState {
+    type Target = KvParts;
+
+    fn deref(&self) -> &KvParts {
+        &self.0
+    }
 }
 
 impl KvState {
@@ -43,7 +54,7 @@ impl KvState {
         local_socket: Option<&str>,
     ) -> Self {
         let clock = cluster.clock().clone();
-        Self {
+        Self(Arc::new(KvParts {
             leases: HeldLeases::new(clock.clone()),
             pools: Pools::new(cluster.cache().bytes_max()),
             tips: Arc::default(),
@@ -51,7 +62,7 @@ impl KvState {
             cluster,
             settings,
             clock,
-        }
+        }))
     }
 
     /// The HTTP routes under `/v1/kv`.

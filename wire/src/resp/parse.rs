@@ -168,6 +168,15 @@ pub fn integer(text: &[u8]) -> Option<i64> {
 
 /// The number after the marker at the start of `input`, and the length of its line.
 fn length_line(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, ParseError> {
+    // Nearly all lengths have one or two digits.
+    let digit = |byte: u8| i64::from(byte - b'0');
+    match *input {
+        [_, ones @ b'0'..=b'9', b'\r', b'\n', ..] => return Ok(Some((digit(ones), 4))),
+        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', ..] => {
+            return Ok(Some((10 * digit(tens) + digit(ones), 5)));
+        }
+        _ => {}
+    }
     let mut line = input.iter().take(LENGTH_LINE_BYTES_MAX);
     let Some(end) = line.position(|byte| *byte == b'\n') else {
         return if input.len() < LENGTH_LINE_BYTES_MAX {

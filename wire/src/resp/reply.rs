@@ -1,10 +1,10 @@
 //! Encodes replies. Short strings are gathered in one buffer, and long ones are sent from where they are.
 
 use std::collections::VecDeque;
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 use std::io::IoSlice;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 /// The longest string that is copied.
 const COPY_BYTES_MAX: usize = 4 << 10;
@@ -83,32 +83,32 @@ impl Output {
     /// Appends a reply.
     pub fn push(&mut self, reply: Reply, is_resp3: bool) {
         match reply {
-            Reply::Status(text) => self.line('+', text),
-            Reply::Error(text) => self.line('-', text.replace(['\r', '\n'], " ")),
-            Reply::Integer(number) => self.line(':', number),
-            Reply::Bulk(bytes) => self.string('$', &[bytes]),
-            Reply::Pieces(pieces) => self.string('$', &pieces),
+            Reply::Status(text) => self.line(b'+', text),
+            Reply::Error(text) => self.line(b'-', &text.replace(['\r', '\n'], " ")),
+            Reply::Integer(number) => self.number(b':', number),
+            Reply::Bulk(bytes) => self.string(b'$', &[bytes]),
+            Reply::Pieces(pieces) => self.string(b'$', &pieces),
             Reply::Verbatim(text) if is_resp3 => {
-                self.string('=', &[Bytes::from_static(b"txt:"), Bytes::from(text)]);
+                self.string(b'=', &[Bytes::from_static(b"txt:"), Bytes::from(text)]);
             }
-            Reply::Verbatim(text) => self.string('$', &[Bytes::from(text)]),
-            Reply::Null | Reply::NullArray if is_resp3 => self.line('_', ""),
-            Reply::Null => self.line('$', "-1"),
-            Reply::NullArray => self.line('*', "-1"),
+            Reply::Verbatim(text) => self.string(b'$', &[Bytes::from(text)]),
+            Reply::Null | Reply::NullArray if is_resp3 => self.line(b'_', ""),
+            Reply::Null => self.line(b'$', "-1"),
+            Reply::NullArray => self.line(b'*', "-1"),
             Reply::Array(items) => {
-                self.line('*', items.len());
+                self.number(b'*', items.len());
                 for item in items {
                     self.push(item, is_resp3);
                 }
             }
             Reply::Map(fields) => {
                 if is_resp3 {
-                    self.line('%', fields.len());
+                    self.number(b'%', fields.len());
                 } else {
-                    self.line('*', 2 * fields.len());
+                    self.number(b'*', 2 * fields.len());
                 }
                 for (name, value) in fields {
-                    self.string('$', &[Bytes::from_static(name.as_bytes())]);
+                    self.string(b'$', &[Bytes::from_static(name.as_bytes())]);
                     self.push(value, is_resp3);
                 }
             }
@@ -119,6 +119,12 @@ impl Output {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty() && self.tail.is_empty()
+    }
+
+    /// All that is not sent yet, if it is in one piece.
+    #[must_use]
+    pub fn contiguous(&self) -> Option<&[u8]> {
+        self.pieces.is_empty().then_some(&*self.tail)
     }
 
     /// Fills `slices` with the next bytes to send, and returns how many it filled.
@@ -149,13 +155,18 @@ impl Output {
         }
     }
 
-    fn line(&mut self, marker: char, text: impl Display) {
-        // The buffer grows, so this cannot fail.
-        let _ = write!(self.tail, "{marker}{text}\r\n");
+    fn line(&mut self, marker: u8, text: &str) {
+        self.tail.put_u8(marker);
+        self.tail.extend_from_slice(text.as_bytes());
+        self.tail.extend_from_slice(b"\r\n");
     }
 
-    fn string(&mut self, marker: char, pieces: &[Bytes]) {
-        self.line(marker, pieces.iter().map(Bytes::len).sum::<usize>());
+    fn number(&mut self, marker: u8, number: impl itoa::Integer) {
+        self.line(marker, itoa::Buffer::new().format(number));
+    }
+
+    fn string(&mut self, marker: u8, pieces: &[Bytes]) {
+        self.number(marker, pieces.iter().map(Bytes::len).sum::<usize>());
         for piece in pieces {
             if piece.len() <= COPY_BYTES_MAX {
                 self.tail.extend_from_slice(piece);

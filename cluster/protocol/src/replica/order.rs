@@ -7,7 +7,7 @@ use super::environment::World;
 use super::machine::{Replica, Role};
 use super::message::Effect;
 use super::owner::{PARKED_MAX, Parked, Serving};
-use super::prepared::Prepared;
+use super::prepared::{List, Prepared};
 use super::request::{Answer, Delay, OnlyIf, Op, Refusal, Request};
 use super::types::{
     Change, Key, NAME_BYTES_MAX, RECORD_BYTES_MAX, Record, Stored, Version, entry_bytes,
@@ -121,18 +121,41 @@ impl Replica {
         if let Change::Put { value, .. } = &change {
             self.check_room(&key, value.len(), state.as_ref(), world, effects)?;
         }
-        let number = self.number(key, change, now)?;
+        let is_sole = self.is_sole();
+        let number = if is_sole {
+            self.commit_alone(&key, &change, world, effects)?
+        } else {
+            self.number(key, change, now)?
+        };
         let version = match state {
             Some(stored) if is_touch => stored.version,
             _ => number,
         };
         let answer = Answer::Done { version, existed };
-        if self.sabotage.answer_early() {
+        if is_sole || self.sabotage.answer_early() {
             effects.push(Effect::Answer { ticket, answer });
         } else if let Role::Owner(owner) = &mut self.role {
             owner.park(number.seq(), ticket, Parked::Write(answer));
         }
         Ok(())
+    }
+
+    /// Numbers and commits a write that no other replica has to prepare.
+    fn commit_alone(
+        &mut self,
+        key: &Key,
+        change: &Change,
+        world: &mut World<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Version, Denied> {
+        let seq = self.list.committed().next();
+        let version = Version::new(self.epoch(), seq).ok_or(Refusal::Exhausted)?;
+        if world.store.apply(key, change, version, world.now).is_err() {
+            self.fail(effects);
+            return Err(Denied::Now(Answer::Unknown));
+        }
+        self.list = List::after(seq);
+        Ok(version)
     }
 
     /// Whether an entry may be put: it is not too large, and there is room for it here and with whoever else is to have it.

@@ -317,6 +317,19 @@ impl Replica {
         owner.serving == Serving::Open && !owner.has_proposed() && owner.has_all(to)
     }
 
+    /// Whether it serves as the slot's only replica with nothing under way, so that a write is committed at once.
+    #[must_use]
+    pub fn is_sole(&self) -> bool {
+        let Role::Owner(owner) = &self.role else {
+            return false;
+        };
+        owner.serving == Serving::Open
+            && owner.peers.is_empty()
+            && owner.joiners.is_empty()
+            && owner.recent.writes.is_empty()
+            && self.list.is_empty()
+    }
+
     /// Whether every other member has acknowledged under this epoch, but for one.
     pub(super) fn are_others_synced(&self, but: Incarnation) -> bool {
         let Role::Owner(owner) = &self.role else {

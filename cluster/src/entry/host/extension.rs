@@ -3,6 +3,7 @@
 //! Everything runs within the shard's step, so nothing here waits. Requests and replication messages arrive in batches, and
 //! responses and outgoing messages are sent at the end of the step.
 
+pub(super) mod direct;
 mod disk;
 pub(super) mod export;
 mod purge;
@@ -23,14 +24,15 @@ use ultrakv_actors::{
 use ultrakv_cache::{EntryBox, Now};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    Answer, CopyEntry, Delay, Effect, Event, Message, Op, Ownership, Refusal, Replica, Request,
-    Rooms, Wanted, Wish, World, haste, is_going, is_moving, wanted,
+    Answer, CopyEntry, Effect, Event, Message, Ownership, Replica, Request, Rooms, Wanted, Wish,
+    World, haste, is_going, is_moving, wanted,
 };
 use ultrakv_wire::{Incarnation, NodeId};
 
 use super::Shared;
 use super::note::{self, Note};
 use super::pace::Pace;
+use super::replicas::Replicas;
 use super::replies::PendingReplies;
 use super::round_robin::{first_step, some_after};
 use super::slot_states::{Roll, SlotWord};
@@ -116,7 +118,7 @@ pub(super) struct ShardExtension {
     news: BTreeSet<u16>,
     /// What peers have said and no turn has come to yet, in order.
     said: VecDeque<(IntoIter<Note>, GuestPermit)>,
-    replicas: BTreeMap<u16, Replica>,
+    replicas: Replicas,
     desk: PendingReplies,
     /// Replicas that need ticks, and where the last turn stopped.
     restless: BTreeSet<u16>,
@@ -143,6 +145,7 @@ pub(super) struct ShardExtension {
     /// What prepared entries of all slots will be charged.
     promised_bytes: u64,
     rooms: Rooms,
+    no_wish: Wish,
     outbox: BTreeMap<NodeId, Vec<Note>>,
     sweeps: Vec<Sweep>,
     /// Retired domains, and how many entries of each this life has dropped.
@@ -167,7 +170,7 @@ impl ShardExtension {
             shard,
             news: BTreeSet::new(),
             said: VecDeque::new(),
-            replicas: BTreeMap::new(),
+            replicas: Replicas::new(),
             desk: PendingReplies::default(),
             restless: BTreeSet::new(),
             ticked: None,
@@ -187,6 +190,7 @@ impl ShardExtension {
             pace: Pace::default(),
             promised_bytes: 0,
             rooms: Rooms::default(),
+            no_wish: Wish::default(),
             outbox: BTreeMap::new(),
             sweeps: Vec::new(),
             effects: Vec::new(),
@@ -235,7 +239,7 @@ impl ShardExtension {
             let known = replica.ownership();
             known.is_none_or(|known| known.epoch < word.ownership.epoch)
         };
-        if self.replicas.get(&slot).is_some_and(is_behind) {
+        if self.replicas.get(slot).is_some_and(is_behind) {
             self.handle_one(slot, Event::Ownership(word.ownership.clone()), world);
         }
         self.look(&word);
@@ -246,7 +250,7 @@ impl ShardExtension {
     }
 
     fn wanted(&self, word: &SlotWord) -> Wanted {
-        let replica = self.replicas.get(&word.slot);
+        let replica = self.replicas.get(word.slot);
         let known = replica.and_then(Replica::ownership);
         let newest = known.filter(|known| known.epoch > word.ownership.epoch);
         let ownership = newest.unwrap_or(&word.ownership);
@@ -307,7 +311,7 @@ impl ShardExtension {
                     self.settled(slot);
                 }
                 Wanted::HandOver(to) => {
-                    let replica = self.replicas.get(&slot);
+                    let replica = self.replicas.get(slot);
                     let can = replica.is_some_and(|replica| replica.can_hand_over(to));
                     let is_going = is_going(&word.wish, self.me.node);
                     if can && (is_going || self.pace.may_hand_over(world.now, is_beat)) {
@@ -357,7 +361,7 @@ impl ShardExtension {
     /// Hands one event to a slot's replica and does what it wants; makes it if it is not there yet.
     fn feed(&mut self, slot: u16, event: Event, world: &mut GuestWorld<'_>) {
         self.hear_of(slot, world);
-        if !self.replicas.contains_key(&slot) {
+        if self.replicas.get(slot).is_none() {
             let timing = self.shared.plan.timing;
             self.replicas.insert(slot, Replica::new(self.me, timing));
             if let Some(word) = self.shared.words.get(slot) {
@@ -368,7 +372,7 @@ impl ShardExtension {
     }
 
     fn handle_one(&mut self, slot: u16, event: Event, world: &mut GuestWorld<'_>) {
-        let Some(replica) = self.replicas.get_mut(&slot) else {
+        let Some(replica) = self.replicas.get_mut(slot) else {
             return;
         };
         let bytes = |replica: &Replica| u64::try_from(replica.prepared_bytes()).unwrap_or(u64::MAX);
@@ -389,13 +393,13 @@ impl ShardExtension {
             slot,
             heard: replica.epoch().max(told),
         };
-        let word = self.shared.words.get(slot);
-        let nothing = Wish::default();
+        let word = self.shared.words.peek(slot);
+        let word = word.as_ref().and_then(|word| word.as_deref());
         let mut around = World {
             now: world.now,
             store: &mut store,
             tenure: &mut tenure,
-            wish: word.as_ref().map_or(&nothing, |word| &word.wish),
+            wish: word.map_or(&self.no_wish, |word| &word.wish),
             rooms: &mut self.rooms,
         };
         let mut effects = std::mem::take(&mut self.effects);
@@ -412,7 +416,7 @@ impl ShardExtension {
 
     /// Notes whether a slot is being copied, and has a copy that was given up wait before it begins again.
     fn note_joining(&mut self, slot: u16, now: Now) {
-        let Some(replica) = self.replicas.get(&slot) else {
+        let Some(replica) = self.replicas.get(slot) else {
             return;
         };
         mark(&mut self.copying, slot, replica.is_copying());
@@ -463,33 +467,6 @@ impl ShardExtension {
                 }
             }
         }
-    }
-
-    /// Takes a question up, unless it is answered already.
-    fn admit(
-        &mut self,
-        (mut request, deadline): (Request, Deadline),
-        reply: oneshot::Sender<Answer>,
-        permit: GuestPermit,
-        now: Now,
-    ) -> Option<Request> {
-        if reply.is_closed() {
-            return None;
-        }
-        let is_void = self.roll.retired.contains(&request.key.tag());
-        let at_once = match &request.op {
-            _ if deadline.passed(now) => Some(Answer::Retry(Delay::Busy)),
-            Op::Get if is_void => Some(Answer::Found(None)),
-            _ if is_void => Some(Answer::Refused(Refusal::Purged)),
-            _ => None,
-        };
-        if let Some(answer) = at_once {
-            drop(permit);
-            let _ = reply.send(answer);
-            return None;
-        }
-        request.ticket = self.desk.wait(reply, permit);
-        Some(request)
     }
 
     /// Takes up some of what peers have said.
@@ -548,7 +525,7 @@ impl ShardExtension {
 
     /// Who has a slot as its replica has heard it, if that is newer than what this node knows.
     fn newer_ownership(&self, slot: u16) -> Option<(u16, Ownership)> {
-        let newest = self.replicas.get(&slot)?.ownership()?;
+        let newest = self.replicas.get(slot)?.ownership()?;
         let known = self.shared.words.get(slot);
         let is_newer = known.is_none_or(|known| known.ownership.epoch < newest.epoch);
         is_newer.then(|| (slot, newest.clone()))
@@ -586,7 +563,7 @@ impl ShardExtension {
         slots.dedup();
         for slot in slots {
             self.hear_of(slot, world);
-            if self.replicas.contains_key(&slot) {
+            if self.replicas.get(slot).is_some() {
                 self.handle_one(slot, Event::Tick, world);
             }
         }
@@ -657,7 +634,8 @@ impl ShardGuest for ShardExtension {
         if world.now.since_ms(self.tidied_at) >= TIDY_MS {
             self.tidied_at = world.now;
             self.desk.tidy();
-            self.meters.publish(self.replicas.len(), self.joining.len());
+            self.meters
+                .publish(self.replicas.count(), self.joining.len());
         }
         self.send();
     }
@@ -669,6 +647,10 @@ impl ShardGuest for ShardExtension {
 
     fn goes_on(&self) -> bool {
         !self.news.is_empty() || !self.said.is_empty()
+    }
+
+    fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
+        Some(self)
     }
 }
 

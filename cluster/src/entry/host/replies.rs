@@ -6,6 +6,9 @@ use tokio::sync::oneshot;
 use ultrakv_actors::GuestPermit;
 use ultrakv_cluster_protocol::replica::Answer;
 
+/// The ticket of a request whose caller runs the turn itself.
+pub(super) const DIRECT: u64 = 0;
+
 /// Waits for an answer, with the right to do so.
 #[derive(Debug)]
 struct Waiting {
@@ -19,6 +22,8 @@ struct Waiting {
 pub(super) struct PendingReplies {
     waiting: BTreeMap<u64, Waiting>,
     last: u64,
+    /// The answer to [`DIRECT`].
+    pub(super) direct: Option<Answer>,
 }
 
 impl PendingReplies {
@@ -31,7 +36,9 @@ impl PendingReplies {
 
     /// Answers who waits under a number, if it still does.
     pub(super) fn answer(&mut self, ticket: u64, answer: Answer) {
-        if let Some(Waiting { reply, permit }) = self.waiting.remove(&ticket) {
+        if ticket == DIRECT {
+            self.direct = Some(answer);
+        } else if let Some(Waiting { reply, permit }) = self.waiting.remove(&ticket) {
             // Before the answer, so that a caller who asks again at once finds room.
             drop(permit);
             let _ = reply.send(answer);

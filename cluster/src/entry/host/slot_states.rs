@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use ultrakv_actors::{BootId, DomainTag};
@@ -47,6 +47,8 @@ struct SlotUpdates {
 #[derive(Debug)]
 pub(in crate::entry) struct SlotStates {
     slots: Vec<ArcSwapOption<SlotWord>>,
+    /// The epoch of each slot's word, which every request checks.
+    epochs: Vec<AtomicU64>,
     /// Held while a word is compared with its predecessor and replaced.
     writing: Mutex<()>,
     roll: ArcSwap<Roll>,
@@ -58,6 +60,7 @@ impl SlotStates {
     pub(super) fn new(shards: usize) -> Self {
         Self {
             slots: (0..SLOT_COUNT).map(|_| ArcSwapOption::empty()).collect(),
+            epochs: (0..SLOT_COUNT).map(|_| AtomicU64::new(0)).collect(),
             writing: Mutex::default(),
             roll: ArcSwap::default(),
             news: (0..shards).map(|_| SlotUpdates::default()).collect(),
@@ -69,14 +72,15 @@ impl SlotStates {
         self.slots.get(usize::from(slot))?.load_full()
     }
 
+    /// As [`Self::get`], and cheaper for a short use.
+    pub(super) fn peek(&self, slot: u16) -> Option<Guard<Option<Arc<SlotWord>>>> {
+        self.slots.get(usize::from(slot)).map(ArcSwapOption::load)
+    }
+
     /// Whether more is known of who has a slot than this epoch says.
     pub(super) fn is_newer(&self, slot: u16, epoch: Epoch) -> bool {
-        let known = self.slots.get(usize::from(slot));
-        known.is_some_and(|known| {
-            let word = known.load();
-            word.as_ref()
-                .is_some_and(|word| word.ownership.epoch > epoch)
-        })
+        let known = self.epochs.get(usize::from(slot));
+        known.is_some_and(|known| known.load(Ordering::SeqCst) > epoch.0)
     }
 
     /// Takes a word unless a newer one is known; a word of the same epoch may bring another wish. Whether it was news.
@@ -108,7 +112,8 @@ impl SlotStates {
         shard: usize,
         newer: impl FnOnce(Option<&SlotWord>) -> Option<SlotWord>,
     ) -> bool {
-        let Some(place) = self.slots.get(usize::from(slot)) else {
+        let index = usize::from(slot);
+        let Some((place, epoch)) = self.slots.get(index).zip(self.epochs.get(index)) else {
             return false;
         };
         let writing = self.writing.lock();
@@ -116,6 +121,7 @@ impl SlotStates {
         let newer = newer(known.as_deref());
         let is_news = newer.is_some();
         if let Some(word) = newer {
+            epoch.store(word.ownership.epoch.0, Ordering::SeqCst);
             place.store(Some(Arc::new(word)));
         }
         drop(writing);

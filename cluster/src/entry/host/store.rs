@@ -36,13 +36,22 @@ pub(super) fn place(key: &Key) -> Vec<u8> {
 
 /// Calls a function with a key's place, which is on the stack unless the name is long.
 fn with_place<T>(key: &Key, call: impl FnOnce(&[u8]) -> T) -> T {
+    with_parts(&key.domain, &key.name, call)
+}
+
+/// The same for a key that is given as its domain and name.
+pub(super) fn with_parts<T>(
+    domain: &[u8; DOMAIN_BYTES],
+    name: &[u8],
+    call: impl FnOnce(&[u8]) -> T,
+) -> T {
     let mut buffer = [0_u8; SHORT_PLACE_BYTES];
-    let Some(short) = buffer.get_mut(..DOMAIN_BYTES + key.name.len()) else {
-        return call(&place(key));
+    let Some(short) = buffer.get_mut(..DOMAIN_BYTES + name.len()) else {
+        return call(&[domain, name].concat());
     };
-    let (domain, name) = short.split_at_mut(DOMAIN_BYTES);
-    domain.copy_from_slice(&key.domain);
-    name.copy_from_slice(&key.name);
+    let (first, second) = short.split_at_mut(DOMAIN_BYTES);
+    first.copy_from_slice(domain);
+    second.copy_from_slice(name);
     call(short)
 }
 

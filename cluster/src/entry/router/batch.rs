@@ -1,7 +1,8 @@
 //! Pipeline windows: many independent calls at once.
 //!
-//! Calls for this node's slots reach each shard in one message and share one timer. Calls for other owners, and those that must
-//! be retried, take the path of a single request, concurrently.
+//! Calls that an idle shard can answer at once run on the caller's thread. Other calls for this node's slots reach each shard in one
+//! message and share one timer. Calls for other owners, and those that must be retried, take the path of a single request,
+//! concurrently.
 
 use std::fmt;
 use std::pin::pin;
@@ -14,6 +15,7 @@ use ultrakv_cache::entry_slot;
 use ultrakv_cluster_protocol::replica::{Key, OnlyIf, Op, Request};
 
 use super::{Concluded, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome, concluded};
+use crate::entry::host::Direct;
 
 /// One call of a batch.
 #[derive(Clone)]
@@ -45,6 +47,14 @@ impl EntryCall {
                 only_if: options.only_if,
             },
             Self::Delete { only_if } => Op::Delete { only_if: *only_if },
+        }
+    }
+
+    fn reply(&self, outcome: Outcome) -> EntryReply {
+        match (outcome, self) {
+            (Outcome::Found(found), _) => EntryReply::Found(found.map(EntryFound::from)),
+            (Outcome::Done { existed, .. }, Self::Delete { .. }) => EntryReply::Deleted(existed),
+            (Outcome::Done { version, .. }, _) => EntryReply::Written(version.0),
         }
     }
 }
@@ -81,14 +91,54 @@ impl EntryRouter {
     ) -> Vec<Result<EntryReply, EntryError>> {
         let inner = &*self.inner;
         let watch = inner.clock.stopwatch();
-        let domain = Key::of(domain, &[]).domain;
-        let (mut local, mut others) = (Vec::with_capacity(calls.len()), Vec::new());
-        for (index, (name, call)) in calls.iter().enumerate() {
-            let (slot, op) = (entry_slot(name), call.op());
-            let key = Key {
-                domain,
-                name: Arc::from(&**name),
+        let scope = Key::of(domain, &[]);
+        let direct = calls.iter().map(|(name, call)| Direct {
+            slot: entry_slot(name),
+            name,
+            op: call.op(),
+            answer: None,
+        });
+        let mut direct: Vec<Direct<'_>> = direct.collect();
+        tokio::task::consume_budget().await;
+        inner
+            .shared
+            .serve_now(&scope, &mut direct, self.ack, deadline);
+        let (mut replies, mut rest) = (Vec::with_capacity(calls.len()), Vec::new());
+        for (index, (call, (_, kind))) in direct.into_iter().zip(&calls).enumerate() {
+            if let Some(Concluded::Yes(outcome)) = call.answer.map(concluded) {
+                replies.push(outcome.map(|outcome| kind.reply(outcome)));
+            } else {
+                let key = Key {
+                    domain: scope.domain,
+                    name: Arc::from(call.name),
+                };
+                rest.push((call.slot, (index, key, call.op)));
+                replies.push(Err(EntryError::Unavailable));
+            }
+        }
+        if !rest.is_empty() {
+            for (index, outcome) in Box::pin(self.submit(rest, deadline)).await {
+                if let Some((reply, (_, kind))) = replies.get_mut(index).zip(calls.get(index)) {
+                    *reply = outcome.map(|outcome| kind.reply(outcome));
+                }
+            }
+        }
+        // The calls share their duration, so it is recorded once.
+        if let Some((_, first)) = calls.first() {
+            let histogram = match first {
+                EntryCall::Get => &inner.seconds.get,
+                EntryCall::Put { .. } => &inner.seconds.put,
+                EntryCall::Delete { .. } => &inner.seconds.delete,
             };
+            histogram.record(watch.elapsed());
+        }
+        replies
+    }
+
+    async fn submit(&self, calls: Vec<(u16, Call)>, deadline: Deadline) -> Vec<Ended> {
+        let inner = &*self.inner;
+        let (mut local, mut others) = (Vec::with_capacity(calls.len()), Vec::new());
+        for (slot, (index, key, op)) in calls {
             let word = inner.shared.words.get(slot);
             let word = word.filter(|word| {
                 word.ownership.owner().is_some_and(|it| it.node == inner.me)
@@ -112,27 +162,7 @@ impl EntryRouter {
         );
         let (mut ended, more) = both.await;
         ended.extend(more);
-        ended.sort_unstable_by_key(|(index, _)| *index);
-        let (elapsed, seconds) = (watch.elapsed(), &inner.seconds);
-        let replies = ended
-            .into_iter()
-            .zip(calls)
-            .map(|((_, outcome), (_, call))| {
-                let (histogram, reply) = match (outcome?, call) {
-                    (Outcome::Found(found), _) => {
-                        (&seconds.get, EntryReply::Found(found.map(EntryFound::from)))
-                    }
-                    (Outcome::Done { existed, .. }, EntryCall::Delete { .. }) => {
-                        (&seconds.delete, EntryReply::Deleted(existed))
-                    }
-                    (Outcome::Done { version, .. }, _) => {
-                        (&seconds.put, EntryReply::Written(version.0))
-                    }
-                };
-                histogram.record(elapsed);
-                Ok::<EntryReply, EntryError>(reply)
-            });
-        replies.collect()
+        ended
     }
 
     async fn ask_here(&self, calls: Vec<(u16, Request, Call)>, deadline: Deadline) -> Vec<Ended> {

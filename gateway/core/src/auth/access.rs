@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use tokio_util::sync::CancellationToken;
@@ -25,6 +25,9 @@ use super::{Caller, Door, Identity, Places, SERVICE, Scopes, ServiceNetworks, Ve
 use crate::audit::Audit;
 use crate::followed::Followed;
 use crate::problem::Problem;
+
+/// The scopes of every caller where no credential is required.
+static EVERYTHING: LazyLock<Arc<Scopes>> = LazyLock::new(|| Arc::new(Scopes::everything()));
 
 /// The sources against which credentials are verified.
 #[derive(Debug, Default)]
@@ -204,7 +207,7 @@ impl Access {
             && jwt::is_one(token)
             && !session::is_one(token)
         {
-            verifier.await_key(token).await;
+            Box::pin(verifier.await_key(token)).await;
         }
     }
 
@@ -236,7 +239,7 @@ impl Access {
             Some(proofs) => self.grant(proofs, token, address)?,
             None => Grant {
                 identity: Identity::address(address),
-                scopes: Arc::new(Scopes::everything()),
+                scopes: Arc::clone(&EVERYTHING),
                 proof: Proof::Unending,
             },
         };

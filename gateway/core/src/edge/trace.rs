@@ -11,7 +11,6 @@ use std::future::Future;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 use ultrakv_cluster::trace::{self, Origin};
-use uuid::Uuid;
 
 use super::{REQUEST_ID, RequestId};
 
@@ -42,7 +41,11 @@ impl Trace {
 
     /// The trace's id, as logs name it.
     pub(super) fn id(&self) -> String {
-        format!("{:032x}", self.trace)
+        let mut text = uuid::Uuid::encode_buffer();
+        uuid::Uuid::from_u128(self.trace)
+            .simple()
+            .encode_lower(&mut text)
+            .to_owned()
     }
 }
 
@@ -135,12 +138,11 @@ fn parse(text: &str) -> Option<(u128, bool)> {
 }
 
 fn begin() -> u128 {
-    Uuid::new_v4().as_u128()
+    rand::random::<u128>().max(1)
 }
 
 fn step() -> u64 {
-    // A version 4 id always has a bit set in its lower half.
-    Uuid::new_v4().as_u64_pair().1
+    rand::random::<u64>().max(1)
 }
 
 #[cfg(test)]

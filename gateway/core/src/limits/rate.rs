@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -82,7 +82,7 @@ pub struct RateGate {
 }
 
 /// One request, as it is counted.
-struct Claim {
+pub(crate) struct Claim {
     service: String,
     first: Bucket,
     /// More that have to have room for it.
@@ -140,6 +140,26 @@ impl RateGate {
         })
     }
 
+    /// Counts an HTTP request, and passes it on if it is within its rates.
+    pub(crate) async fn hold(&self, request: Request, next: Next) -> Response {
+        let caller = request.extensions().get::<Caller>();
+        let Some(claim) = caller.and_then(|caller| self.claim(caller, request.uri().path())) else {
+            return next.run(request).await;
+        };
+        let (rate, allowance) = self.count(&claim).await;
+        if !allowance.is_granted {
+            super::discard(request.into_body());
+            return beyond(rate, allowance).into_response();
+        }
+        let mut response = weigh(&self.counting, request, next).await;
+        // Whom the rate of a service further in has refused is told of that one.
+        let is_ours = response.extensions().get::<Problem>().is_some();
+        if !(is_ours && response.headers().contains_key(LIMIT)) {
+            add_standing(response.headers_mut(), rate, allowance);
+        }
+        response
+    }
+
     /// Counts a request that came in at another service's door against the service of this one.
     ///
     /// # Errors
@@ -163,9 +183,18 @@ impl RateGate {
         Ok(())
     }
 
+    /// How a caller's requests for blocks and entries are counted.
+    pub(crate) fn block_claim(&self, caller: &Caller) -> Option<Claim> {
+        self.claim(caller, BLOCK_ROUTES)
+    }
+
     /// Counts a request for blocks that did not come by HTTP, and starts counting its bytes if the caller has a quota of them.
-    pub(crate) async fn count_blocks(&self, caller: &Caller) -> Result<Option<ByteMeter>, Problem> {
-        let Some(claim) = self.claim(caller, BLOCK_ROUTES) else {
+    pub(crate) async fn count_blocks(
+        &self,
+        caller: &Caller,
+        claim: Option<&Claim>,
+    ) -> Result<Option<ByteMeter>, Problem> {
+        let Some(claim) = claim else {
             return Ok(None);
         };
         let (rate, allowance) = self.count(claim).await;
@@ -176,13 +205,10 @@ impl RateGate {
     }
 
     /// Charges requests for blocks or entries that have already run.
-    pub(crate) async fn charge_blocks(&self, caller: &Caller, requests: u32) {
-        let Some(claim) = self.claim(caller, BLOCK_ROUTES) else {
-            return;
-        };
+    pub(crate) async fn charge_blocks(&self, claim: &Claim, requests: u32) {
         let of_all = self.of_all(&claim.service);
-        for (client, rate) in [claim.first].into_iter().chain(claim.more).chain(of_all) {
-            let _allowance = self.counting.charge(&client, rate, requests).await;
+        for (client, rate) in [&claim.first].into_iter().chain(&claim.more).chain(&of_all) {
+            let _allowance = self.counting.charge(client, *rate, requests).await;
         }
     }
 
@@ -206,24 +232,20 @@ impl RateGate {
 
     /// Counts a request against its client's rates, then against its service's; answers the one that decided, or else the one that has
     /// least left.
-    async fn count(&self, claim: Claim) -> (Rate, Allowance) {
-        let Claim {
-            service,
-            first: (client, rate),
-            more,
-        } = claim;
-        let mut counted = (rate, self.counting.count(&client, rate).await);
-        for (client, rate) in more {
+    async fn count(&self, claim: &Claim) -> (Rate, Allowance) {
+        let (service, (client, rate)) = (&claim.service, &claim.first);
+        let mut counted = (*rate, self.counting.count(client, *rate).await);
+        for (client, rate) in &claim.more {
             if !counted.1.is_granted {
                 break;
             }
-            let allowance = self.counting.count(&client, rate).await;
+            let allowance = self.counting.count(client, *rate).await;
             if !allowance.is_granted || allowance.left < counted.1.left {
-                counted = (rate, allowance);
+                counted = (*rate, allowance);
             }
         }
         if counted.1.is_granted
-            && let Some((all, rate)) = self.of_all(&service)
+            && let Some((all, rate)) = self.of_all(service)
         {
             let of_all = self.counting.count(&all, rate).await;
             if !of_all.is_granted {
@@ -231,7 +253,7 @@ impl RateGate {
             }
         }
         if !counted.1.is_granted {
-            self.note_limited(service);
+            self.note_limited(service.clone());
         }
         counted
     }
@@ -250,26 +272,6 @@ impl Rates {
     }
 }
 
-/// The layer itself.
-pub async fn hold(State(gate): State<RateGate>, request: Request, next: Next) -> Response {
-    let caller = request.extensions().get::<Caller>();
-    let Some(claim) = caller.and_then(|caller| gate.claim(caller, request.uri().path())) else {
-        return next.run(request).await;
-    };
-    let (rate, allowance) = gate.count(claim).await;
-    if !allowance.is_granted {
-        super::discard(request.into_body());
-        return beyond(rate, allowance).into_response();
-    }
-    let mut response = weigh(&gate.counting, request, next).await;
-    // Whom the rate of a service further in has refused is told of that one.
-    let is_ours = response.extensions().get::<Problem>().is_some();
-    if !(is_ours && response.headers().contains_key(LIMIT)) {
-        response.headers_mut().extend(standing(rate, allowance));
-    }
-    response
-}
-
 /// 429, with the time after which one more request is within the rate.
 fn beyond(rate: Rate, allowance: Allowance) -> Problem {
     let told = format!("the rate limit of {rate} is exceeded");
@@ -277,23 +279,22 @@ fn beyond(rate: Rate, allowance: Allowance) -> Problem {
     let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", told)
         .hint("retry after the time in Retry-After; RateLimit-Remaining in every response shows how many requests are left")
         .retry_after(wait.max(1));
-    let headers = standing(rate, allowance);
+    let mut headers = HeaderMap::new();
+    add_standing(&mut headers, rate, allowance);
     headers.iter().fold(problem, |problem, (name, value)| {
         problem.header(name.clone(), value.clone())
     })
 }
 
 /// What tells a client how it stands, whatever its request came to.
-fn standing(rate: Rate, allowance: Allowance) -> HeaderMap {
-    let mut headers = HeaderMap::new();
+fn add_standing(headers: &mut HeaderMap, rate: Rate, allowance: Allowance) {
     let policy = format!("{};w={}", rate.requests, rate.window.as_secs());
     headers.insert(LIMIT, HeaderValue::from(rate.requests));
     headers.insert(REMAINING, HeaderValue::from(allowance.left));
     headers.insert(RESET, HeaderValue::from(seconds(allowance.full_ms)));
-    if let Ok(policy) = HeaderValue::from_str(&policy) {
+    if let Ok(policy) = HeaderValue::try_from(policy) {
         headers.insert(POLICY, policy);
     }
-    headers
 }
 
 const fn seconds(ms: u64) -> u64 {

@@ -9,7 +9,7 @@ use tokio::net::UnixStream;
 use ultrakv_actors::clock::Deadline;
 
 use super::activity::{Activity, InProgress, Phase};
-use super::connection::{ConnectionPlan, time_up};
+use super::connection::{ConnectionPlan, time_up, when_woken};
 
 /// A byte stream in both directions.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
@@ -75,8 +75,7 @@ pub(super) async fn serve(
     };
     tokio::select! {
         biased;
-        () = plan.dropping.cancelled() => {}
         () = handler.serve(transport, client) => {}
-        () = ended => {}
+        _ = when_woken(plan.dropping.run_until_cancelled(ended)) => {}
     }
 }

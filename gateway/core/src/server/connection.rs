@@ -14,6 +14,8 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::http::{Request, Response};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -38,6 +40,9 @@ const STREAMS_MAX: u32 = 128;
 
 /// How long a connection that is told to close may take to hand over what it still has to say.
 const LINGER: Duration = Duration::from_secs(2);
+
+/// How long a connection's timeouts are left alone after a change, so that quick requests do not each wake it and set a timer.
+const WATCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// Who is at the other end of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -150,17 +155,23 @@ async fn speak(
     let builder = builder();
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
 
+    let ended = async {
+        tokio::select! {
+            biased;
+            () = plan.dropping.cancelled() => CloseReason::Drop,
+            () = plan.draining.cancelled() => match activity.phase() {
+                Phase::New => CloseReason::Drop,
+                Phase::Idle => CloseReason::Close,
+                Phase::Busy(_) => CloseReason::Drain,
+            },
+            ending = time_up(&activity, &plan.clock, head_by) => ending,
+        }
+    };
     let ending = tokio::select! {
         biased;
-        () = plan.dropping.cancelled() => return,
         // How a connection ended is the client's affair: a reset is as good an ending as any.
         _ = connection.as_mut() => return,
-        () = plan.draining.cancelled() => match activity.phase() {
-            Phase::New => CloseReason::Drop,
-            Phase::Idle => CloseReason::Close,
-            Phase::Busy(_) => CloseReason::Drain,
-        },
-        ending = time_up(&activity, &plan.clock, head_by) => ending,
+        Some(ending) = when_woken(ended) => ending,
     };
     let linger = match ending {
         CloseReason::Drop => return,
@@ -175,6 +186,11 @@ async fn speak(
         _ = connection.as_mut() => {}
         () = tokio::time::sleep(linger) => {}
     }
+}
+
+/// Polls a future only when it was woken itself, and not with every request on the same task.
+pub(super) async fn when_woken<F: Future>(future: F) -> Option<F::Output> {
+    FuturesUnordered::from_iter([future]).next().await
 }
 
 /// Why the server closes a connection.
@@ -196,18 +212,24 @@ pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadlin
             Phase::Idle => (KEEP_ALIVE, CloseReason::Close),
             Phase::Busy(deadline) => (clock.remaining(deadline) + ANSWER_GRACE, CloseReason::Drop),
         };
+        let is_late = async {
+            let has_changed = tokio::time::timeout(left, activity.changed()).await.is_ok();
+            if has_changed {
+                tokio::time::sleep(WATCH_PAUSE).await;
+            }
+            !has_changed
+        };
         tokio::select! {
             biased;
-            () = activity.changed() => {}
             () = activity.evicted() => {
                 // A request that began in the same instant keeps its connection.
                 if !matches!(activity.phase(), Phase::Busy(_)) {
                     return CloseReason::Drop;
                 }
             }
-            () = tokio::time::sleep(left) => {
+            is_late = is_late => {
                 // A stream may have extended its deadline meanwhile.
-                if !matches!(activity.phase(), Phase::Busy(deadline) if !clock.remaining(deadline).is_zero()) {
+                if is_late && !matches!(activity.phase(), Phase::Busy(deadline) if !clock.remaining(deadline).is_zero()) {
                     return ending;
                 }
             }

@@ -109,7 +109,10 @@ impl Session {
             self.client.keep_open(has_memory);
             return Ok(Vec::new());
         }
-        let admitted = shared.gate.charge(&caller).await?;
+        let admitted = shared
+            .gate
+            .charge(&shared.gate.account(caller.clone()))
+            .await?;
         let chain = Chain::parse(kind, &body).map_err(malformed)?;
         let request = Request::resolve(&shared.state, &caller, chain, admitted)?;
         match kind {

@@ -98,7 +98,9 @@ impl Batch {
         let is_read = matches!(call.call, EntryCall::Get);
         let first = self.calls.first();
         let is_alike = first.is_none_or(|(_, first)| matches!(first, EntryCall::Get) == is_read);
-        let same = self.calls.iter().position(|(name, _)| *name == call.name);
+        // Names of one client tend to differ at their ends.
+        let is_same = |name: &Bytes| name.last() == call.name.last() && *name == call.name;
+        let same = self.calls.iter().position(|(name, _)| is_same(name));
         if !is_alike || self.replies.len() >= CALLS_MAX || (same.is_some() && !is_read) {
             return Some(call);
         }

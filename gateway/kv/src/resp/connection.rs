@@ -131,6 +131,13 @@ impl<'a> Connection<'a> {
 
     /// Sends the output; false if the client is gone or has stalled.
     pub(super) async fn flush(&mut self) -> bool {
+        // Most replies leave at once, and need no timer.
+        let at_once = poll_fn(|context| Poll::Ready(self.poll_progress(context))).await;
+        match at_once {
+            Poll::Ready(Ok(true)) => return true,
+            Poll::Ready(Err(_)) => return false,
+            _ => {}
+        }
         let stall = self.stall();
         loop {
             let progress = timeout(stall, poll_fn(|context| self.poll_progress(context))).await;
@@ -194,25 +201,31 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
+    fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let stream = Pin::new(&mut self.stream);
+        if let Some(all) = self.output.contiguous() {
+            return stream.poll_write(context, all);
+        }
+        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+        let count = self.output.slices(&mut slices);
+        stream.poll_write_vectored(context, slices.split_at(count).0)
+    }
+
     /// Writes, or else reads ahead: many clients send a whole pipeline before they read a reply. True when all is sent.
     fn poll_progress(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        if self.output.is_empty() {
-            if Pin::new(&mut self.stream).poll_flush(context)?.is_ready() {
-                return Poll::Ready(Ok(true));
+        if !self.output.is_empty()
+            && let Poll::Ready(length) = self.poll_write(context)?
+        {
+            if length == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-        } else {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let count = self.output.slices(&mut slices);
-            let stream = Pin::new(&mut self.stream);
-            let written = stream.poll_write_vectored(context, slices.split_at(count).0)?;
-            match written {
-                Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(length) => {
-                    self.output.advance(length);
-                    return Poll::Ready(Ok(false));
-                }
-                Poll::Pending => {}
+            self.output.advance(length);
+            if !self.output.is_empty() {
+                return Poll::Ready(Ok(false));
             }
+        }
+        if self.output.is_empty() && Pin::new(&mut self.stream).poll_flush(context)?.is_ready() {
+            return Poll::Ready(Ok(true));
         }
         if self.has_ended || self.busy.is_none() || self.reserve().is_err() {
             return Poll::Pending;

@@ -128,7 +128,7 @@ impl Session<'_> {
         if let Some((user, token)) = login {
             self.authenticate(user, token).await?;
         }
-        if !self.is_authenticated {
+        if self.account.is_none() {
             let text = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
                 HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \
                 select the RESP protocol version at the same time";

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use tokio::sync::SemaphorePermit;
 use ultrakv_cluster::EntryRefusal;
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
-use ultrakv_gateway_core::auth::{Caller, Verb};
-use ultrakv_gateway_core::gate::{Admitted, Credential};
+use ultrakv_gateway_core::auth::Verb;
+use ultrakv_gateway_core::gate::{Account, Admitted, Credential};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, Transport};
 use ultrakv_wire::resp::{Frame, Reply};
@@ -34,7 +34,6 @@ const OPERATION: &str = "resp";
 /// The admission of a window.
 struct Pass<'a> {
     scope: Scope<'a>,
-    caller: Caller,
     may_write: bool,
     /// Commands that the rates have not counted yet.
     uncounted: u32,
@@ -50,7 +49,8 @@ pub(super) struct Session<'a> {
     pub(super) id: i64,
     pub(super) name: Option<Bytes>,
     credential: Credential,
-    pub(super) is_authenticated: bool,
+    /// Set once the client is authenticated.
+    pub(super) account: Option<Account>,
     has_blocks: bool,
     acks_disk: bool,
     pass: Option<Pass<'a>>,
@@ -76,7 +76,7 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
             address: client.address,
         },
         connection: Connection::new(&shared, stream, client),
-        is_authenticated: false,
+        account: None,
         has_blocks: false,
         acks_disk: false,
         pass: None,
@@ -119,7 +119,7 @@ impl<'a> Session<'a> {
             && !self.is_closing
         {
             let connection = &mut self.connection;
-            let bytes_max = if self.is_authenticated {
+            let bytes_max = if self.account.is_some() {
                 connection.mark_busy();
                 COMMAND_BYTES_MAX
             } else {
@@ -190,8 +190,8 @@ impl<'a> Session<'a> {
     /// The reply; none if the command has joined the batch.
     async fn dispatch(&mut self, words: Vec<Bytes>) -> Outcome<Option<Reply>> {
         let command = Command::parse(words)?;
-        if !self.is_authenticated && !matches!(command.name, "auth" | "hello" | "quit") {
-            return Err(Reply::Error("NOAUTH Authentication required.".to_owned()));
+        if self.account.is_none() && !matches!(command.name, "auth" | "hello" | "quit") {
+            return Err(not_authenticated());
         }
         // Refused here, because such a value may not fit in a message to the slot's owner.
         let is_large = command.words.iter().any(|it| it.len() > RECORD_BYTES_MAX);
@@ -234,7 +234,7 @@ impl<'a> Session<'a> {
         if !self.batch.is_empty() {
             let (connection, budget) = (&mut self.connection, &mut self.reply_budget);
             let mut sink = |reply: Reply| connection.reply(reply);
-            Box::pin(self.batch.run(&pass.scope, budget, &mut sink)).await;
+            self.batch.run(&pass.scope, budget, &mut sink).await;
         }
     }
 
@@ -261,10 +261,8 @@ impl<'a> Session<'a> {
 
     async fn on_blocks(&mut self, command: &Command) -> Outcome {
         let scope = self.admit(std::slice::from_ref(command), false).await?;
-        let service = self
-            .pass
-            .as_ref()
-            .map_or("", |it| it.caller.service.as_str());
+        let account = self.account.as_ref();
+        let service = account.map_or("", |it| it.caller().service.as_str());
         blocks::run(&scope, command, service, &mut self.reply_budget).await
     }
 
@@ -340,8 +338,7 @@ impl<'a> Session<'a> {
         let (shared, verb) = (self.shared, if is_write { Verb::Write } else { Verb::Read });
         if let Some(pass) = &mut self.pass {
             if is_write && !pass.may_write {
-                let caller = shared.gate.authorize(&self.credential, verb, OPERATION);
-                pass.caller = caller.map_err(failed)?;
+                authorize(shared, &self.credential, verb, &mut self.account)?;
                 pass.may_write = true;
             }
             pass.uncounted += count;
@@ -349,9 +346,8 @@ impl<'a> Session<'a> {
             return Ok(pass.scope);
         }
         let (state, turn) = (&shared.state, shared.turns.acquire().await.ok());
-        let caller = shared.gate.authorize(&self.credential, verb, OPERATION);
-        let caller = caller.map_err(failed)?;
-        let admitted = shared.gate.charge(&caller).await.map_err(failed)?;
+        let account = authorize(shared, &self.credential, verb, &mut self.account)?;
+        let admitted = shared.gate.charge(account).await.map_err(failed)?;
         let scope = Scope {
             shared,
             entries: if self.acks_disk {
@@ -361,13 +357,12 @@ impl<'a> Session<'a> {
             },
             domain: state
                 .cluster
-                .domain(&caller.service, None)
+                .domain(&account.caller().service, None)
                 .map_err(failed)?,
             deadline: state.clock.deadline(state.settings.limits.request_timeout),
         };
         self.pass = Some(Pass {
             scope,
-            caller,
             may_write: is_write,
             uncounted: count - 1,
             bytes,
@@ -385,9 +380,9 @@ impl<'a> Session<'a> {
         let bytes = pass.bytes.saturating_add(self.reply_budget.bytes());
         pass.admitted.add_bytes(u64::try_from(bytes).unwrap_or(0));
         drop(pass.turn);
-        if pass.uncounted > 0 {
+        if let (Some(account), 1..) = (&self.account, pass.uncounted) {
             let gate = &self.shared.gate;
-            gate.charge_further(&pass.caller, pass.uncounted).await;
+            gate.charge_further(account, pass.uncounted).await;
         }
     }
 
@@ -420,7 +415,7 @@ impl<'a> Session<'a> {
         self.has_blocks = service.is_some_and(|it| it.resp_values.as_deref() == Some("blocks"));
         self.acks_disk = service.is_some_and(|it| it.ack.as_deref() == Some("disk"));
         self.credential = credential;
-        self.is_authenticated = true;
+        self.account = Some(shared.gate.account(caller));
         self.connection.keep_open();
         Ok(())
     }
@@ -439,4 +434,27 @@ impl<'a> Session<'a> {
         }
         Ok(Reply::OK)
     }
+}
+
+/// Checks the credential again, since it may have expired or changed, and returns its account.
+fn authorize<'s>(
+    shared: &Shared,
+    credential: &Credential,
+    verb: Verb,
+    known: &'s mut Option<Account>,
+) -> Outcome<&'s Account> {
+    let gate = &shared.gate;
+    // Without credentials, nothing can change.
+    if known.is_none() || !gate.access.is_open() {
+        let caller = gate.authorize(credential, verb, OPERATION);
+        let caller = caller.map_err(failed)?;
+        if known.as_ref().is_none_or(|known| *known.caller() != caller) {
+            *known = Some(gate.account(caller));
+        }
+    }
+    known.as_ref().ok_or_else(not_authenticated)
+}
+
+fn not_authenticated() -> Reply {
+    Reply::Error("NOAUTH Authentication required.".to_owned())
 }

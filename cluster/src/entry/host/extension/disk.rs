@@ -22,7 +22,7 @@ pub(super) struct Logging {
     /// The slots that wait for a sync, and the log's position when they were last told of one.
     syncing: BTreeSet<u16>,
     synced: u64,
-    is_closed: bool,
+    pub(super) is_closed: bool,
     has_warned: bool,
 }
 
@@ -162,8 +162,8 @@ impl ShardExtension {
             required: &self.logging.required,
             retired: &self.roll.retired,
         };
-        for (slot, replica) in &self.replicas {
-            replica.log_prepared(*slot, &mut log, world.now);
+        for (slot, replica) in self.replicas.iter() {
+            replica.log_prepared(slot, &mut log, world.now);
         }
     }
 }

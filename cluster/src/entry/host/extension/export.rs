@@ -94,6 +94,6 @@ impl ShardExtension {
     pub(super) fn serves(&self, slot: u16) -> bool {
         let word = self.shared.words.get(slot);
         word.is_some_and(|word| word.ownership.owner() == Some(self.me))
-            && self.replicas.get(&slot).is_none_or(Replica::is_open)
+            && self.replicas.get(slot).is_none_or(Replica::is_open)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ultrakv_actors::{Clock, Node, NodePlan};
 use ultrakv_cache::{Budget, SLOT_COUNT, Shard, ShardConfig};
-use ultrakv_cluster_protocol::replica::{Haste, Key, Proposal};
+use ultrakv_cluster_protocol::replica::{Delay, Haste, Key, Op, Proposal};
 
 use super::super::{EntryHost, HostLinks, HostPlan, Proposer, Tenured};
 use super::*;

@@ -1,11 +1,11 @@
-//! Hands the requests of a pipeline window to each shard in one message, under one permit.
+//! Admits requests from the mailbox. Those of a pipeline window reach each shard in one message, under one permit.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::oneshot::{self, Receiver, Sender};
 use ultrakv_actors::{Deadline, GuestPermit};
 use ultrakv_cache::Now;
-use ultrakv_cluster_protocol::replica::{Answer, Op, Request};
+use ultrakv_cluster_protocol::replica::{Answer, Delay, Op, Refusal, Request};
 use ultrakv_cluster_transport::trace;
 
 use super::{ExtensionMsg, ShardExtension};
@@ -63,6 +63,33 @@ impl Shared {
 }
 
 impl ShardExtension {
+    /// Takes a question up, unless it is answered already.
+    pub(super) fn admit(
+        &mut self,
+        (mut request, deadline): (Request, Deadline),
+        reply: Sender<Answer>,
+        permit: GuestPermit,
+        now: Now,
+    ) -> Option<Request> {
+        if reply.is_closed() {
+            return None;
+        }
+        let is_void = self.roll.retired.contains(&request.key.tag());
+        let at_once = match &request.op {
+            _ if deadline.passed(now) => Some(Answer::Retry(Delay::Busy)),
+            Op::Get if is_void => Some(Answer::Found(None)),
+            _ if is_void => Some(Answer::Refused(Refusal::Purged)),
+            _ => None,
+        };
+        if let Some(answer) = at_once {
+            drop(permit);
+            let _ = reply.send(answer);
+            return None;
+        }
+        request.ticket = self.desk.wait(reply, permit);
+        Some(request)
+    }
+
     /// Adds a window's requests to those of their slots, and returns how many of them are for clients.
     pub(super) fn admit_window(
         &mut self,

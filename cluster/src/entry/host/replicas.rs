@@ -1,0 +1,41 @@
+//! A shard's replicas, indexed by slot.
+
+use ultrakv_cache::SLOT_COUNT;
+use ultrakv_cluster_protocol::replica::Replica;
+
+/// The replicas that a shard has created.
+pub(super) struct Replicas {
+    slots: Vec<Option<Box<Replica>>>,
+    count: usize,
+}
+
+impl Replicas {
+    pub(super) fn new() -> Self {
+        Self {
+            slots: (0..SLOT_COUNT).map(|_| None).collect(),
+            count: 0,
+        }
+    }
+
+    pub(super) const fn count(&self) -> usize {
+        self.count
+    }
+
+    pub(super) fn get(&self, slot: u16) -> Option<&Replica> {
+        self.slots.get(usize::from(slot))?.as_deref()
+    }
+
+    pub(super) fn get_mut(&mut self, slot: u16) -> Option<&mut Replica> {
+        self.slots.get_mut(usize::from(slot))?.as_deref_mut()
+    }
+
+    pub(super) fn insert(&mut self, slot: u16, replica: Replica) {
+        if let Some(place) = self.slots.get_mut(usize::from(slot)) {
+            self.count += usize::from(place.replace(Box::new(replica)).is_none());
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u16, &Replica)> {
+        (0..SLOT_COUNT).filter_map(|slot| Some((slot, self.get(slot)?)))
+    }
+}

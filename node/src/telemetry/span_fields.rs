@@ -1,0 +1,76 @@
+//! Writes a span's fields as a JSON object. Every request opens a span, and the stock formatter sorts its fields in a map first.
+
+use std::fmt;
+
+use tracing::field::{Field, Visit};
+use tracing::span::Record;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::{FormatFields, FormattedFields};
+
+/// Enough for the span of a request.
+const OBJECT_BYTES: usize = 256;
+
+pub(super) struct SpanFields;
+
+/// An object without its closing brace.
+struct OpenObject(Vec<u8>);
+
+impl OpenObject {
+    fn add(&mut self, field: &Field, value: impl serde::Serialize) {
+        if self.0.len() > 1 {
+            self.0.push(b',');
+        }
+        // Neither can fail for strings and numbers in memory.
+        let _ = serde_json::to_writer(&mut self.0, field.name());
+        self.0.push(b':');
+        let _ = serde_json::to_writer(&mut self.0, &value);
+    }
+
+    fn close(mut self, fields: impl RecordFields) -> Result<String, fmt::Error> {
+        fields.record(&mut self);
+        self.0.push(b'}');
+        String::from_utf8(self.0).map_err(|_| fmt::Error)
+    }
+}
+
+impl Visit for OpenObject {
+    fn record_f64(&mut self, field: &Field, value: f64) {
+        self.add(field, value);
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.add(field, value);
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.add(field, value);
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.add(field, value);
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.add(field, value);
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.add(field, format_args!("{value:?}"));
+    }
+}
+
+impl<'w> FormatFields<'w> for SpanFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut object = Vec::with_capacity(OBJECT_BYTES);
+        object.push(b'{');
+        writer.write_str(&OpenObject(object).close(fields)?)
+    }
+
+    /// A repeated field stands twice, and the event's formatter keeps the last.
+    fn add_fields(&self, known: &'w mut FormattedFields<Self>, more: &Record<'_>) -> fmt::Result {
+        let open = known.fields.strip_suffix('}').unwrap_or("{");
+        known.fields = OpenObject(open.into()).close(more)?;
+        Ok(())
+    }
+}
