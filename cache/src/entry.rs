@@ -11,6 +11,7 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::near;
 use crate::quota::EntryOwner;
 use crate::time::Now;
 
@@ -117,7 +118,7 @@ pub(crate) fn charge(key_bytes: usize, value_bytes: usize) -> u64 {
 
 /// Hashes a key for the index. The seed is the part of the key that a domain's secret determines, so clients cannot choose names
 /// that collide.
-fn hash(at: EntryBox, key: &[u8]) -> u64 {
+pub(crate) fn hash(at: EntryBox, key: &[u8]) -> u64 {
     let secret = key.get(16..).and_then(<[u8]>::first_chunk).copied();
     let seed = u64::from_le_bytes(secret.unwrap_or_default());
     xxh3_64_with_seed(key, seed ^ u64::from(at.0))
@@ -182,6 +183,19 @@ impl Entries {
             *known == hash && self.place(*id).is_some_and(is_here)
         });
         found.map(|(_, id)| *id)
+    }
+
+    /// Starts loading the entries with these hashes. Each pass waits for all its cache misses at once.
+    pub(crate) fn prefetch(&self, hashes: &[u64]) {
+        let places = hashes.iter().filter_map(|hash| {
+            let (_, id) = self.index.find(*hash, |(known, _)| known == hash)?;
+            self.places.get(id.0)
+        });
+        places.clone().for_each(near::ask_all);
+        for place in places.flatten() {
+            near::ask_all(&*place.key);
+            near::ask_all(&*place.entry.value);
+        }
     }
 
     pub(crate) fn get(&self, id: EntryId) -> Option<&Entry> {

@@ -429,6 +429,8 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         let address = listening.address();
         tracing::info!(%address, "the RESP listener is open");
         let protocol = RespProtocol::new(kv.clone(), gate.clone(), address);
+        let runtime = protocol.runtime();
+        let _entered = runtime.enter();
         listening.open_for(Arc::new(protocol), RespProtocol::FULL, clock.clone())
     });
     let http = http.with_binary(Arc::new(BinaryProtocol::new(kv.clone(), gate)), local);

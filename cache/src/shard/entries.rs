@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Shard;
 use crate::effect::Effect;
-use crate::entry::{Entry, EntryBox, EntryFull, EntryId, EntryPage, charge};
+use crate::entry::{Entry, EntryBox, EntryFull, EntryId, EntryPage, charge, hash};
 use crate::time::Now;
 
 /// A shard's entries, for as long as one turn takes. Every write leaves the shard within its budget, as every event does; what it
@@ -33,6 +33,16 @@ impl EntryTable<'_> {
         let id = entries.find(at, key)?;
         entries.touch(id);
         entries.get(id).cloned()
+    }
+
+    /// What [`Self::prefetch`] takes for a key.
+    pub fn hash(at: EntryBox, key: &[u8]) -> u64 {
+        hash(at, key)
+    }
+
+    /// Starts loading several entries into the processor's caches, which is faster than one after the other.
+    pub fn prefetch(&self, hashes: &[u64]) {
+        self.shard.entries.prefetch(hashes);
     }
 
     /// Stores an entry, in the place of what the key held. Cached entries give way for the quota, then blocks for the whole.

@@ -136,7 +136,7 @@ pub(super) struct Shared {
     pub(super) resp_address: Mutex<Option<SocketAddr>>,
     log: OnceLock<Arc<EntryLog>>,
     /// The shard of each slot.
-    shards: Vec<usize>,
+    shards: Vec<u16>,
     ports: Vec<GuestPort>,
     lives: watch::Sender<Vec<Option<BootId>>>,
 }
@@ -156,8 +156,8 @@ impl EntryHost {
     pub fn new(plan: HostPlan, links: HostLinks) -> Self {
         telemetry::describe();
         let cache = &links.cache;
-        let shards: Vec<usize> = (0..SLOT_COUNT)
-            .map(|slot| cache.box_shard(EntryBox(slot)))
+        let shards: Vec<u16> = (0..SLOT_COUNT)
+            .map(|slot| u16::try_from(cache.box_shard(EntryBox(slot))).unwrap_or(u16::MAX))
             .collect();
         let ports: Vec<GuestPort> = (0..cache.shards())
             .filter_map(|shard| cache.guest(shard))
@@ -252,7 +252,7 @@ impl EntryHost {
         let shared = &self.shared;
         let mut by_shard: Vec<Vec<note::Note>> = vec![Vec::new(); shared.ports.len()];
         for note in notes {
-            let shard = shared.shards.get(usize::from(note.slot)).copied();
+            let shard = shared.shard_of(note.slot);
             if let Some(list) = shard.and_then(|shard| by_shard.get_mut(shard)) {
                 list.push(note);
             }
@@ -280,7 +280,7 @@ impl std::fmt::Debug for EntryHost {
 
 impl Shared {
     fn shard_of(&self, slot: u16) -> Option<usize> {
-        self.shards.get(usize::from(slot)).copied()
+        self.shards.get(usize::from(slot)).copied().map(usize::from)
     }
 
     /// The slots that live in a shard.
@@ -367,25 +367,6 @@ impl Shared {
         if ack == EntryAck::Disk && self.log.get().is_none() {
             // The sender's metadata is behind. It retries, and then refuses the write itself.
             return Err(SubmitError::Unsent(RequestError::Stopped));
-        }
-        if !self.words.is_newer(slot, request.epoch) {
-            tokio::task::consume_budget().await;
-            let mut call = [Direct {
-                slot,
-                name: &request.key.name,
-                op: request.op.clone(),
-                answer: None,
-            }];
-            self.serve_now(&request.key, &mut call, ack, deadline);
-            if let [
-                Direct {
-                    answer: Some(answer),
-                    ..
-                },
-            ] = call
-            {
-                return Ok(answer);
-            }
         }
         let bytes = u64::try_from(payload_bytes).unwrap_or(u64::MAX);
         let permit = port.request(bytes).map_err(SubmitError::Unsent)?;

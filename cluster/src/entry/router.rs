@@ -258,7 +258,16 @@ impl EntryRouter {
         let is_read = request.0.op == Op::Get;
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
         let bytes = parcel.payload.len();
-        let asked = self.inner.shared.ask(slot, request, bytes, deadline).await;
+        let (shared, (Request { epoch, key, op, .. }, ack)) = (&self.inner.shared, &request);
+        // A sender with an older epoch is told the newer one.
+        let at_once = match shared.words.is_newer(slot, *epoch) {
+            false => shared.ask_now(slot, (key, op), *ack, deadline).await,
+            true => None,
+        };
+        let asked = match at_once {
+            Some(answer) => Ok(answer),
+            None => shared.ask(slot, request, bytes, deadline).await,
+        };
         let answer = match asked {
             Ok(answer) => answer,
             Err(SubmitError::Unsent(RequestError::Busy)) => {
@@ -305,8 +314,17 @@ impl EntryRouter {
         }
     }
 
-    /// Asks until there is an answer, or no more time.
     async fn ask(&self, key: Key, op: Op, deadline: Deadline) -> Result<Outcome, EntryError> {
+        let (shared, slot) = (&self.inner.shared, entry_slot(&key.name));
+        let answer = shared.ask_now(slot, (&key, &op), self.ack, deadline).await;
+        match answer.map(concluded) {
+            Some(Concluded::Yes(outcome)) => outcome,
+            _ => Box::pin(self.ask_owner(key, op, deadline)).await,
+        }
+    }
+
+    /// Asks until there is an answer, or no more time.
+    async fn ask_owner(&self, key: Key, op: Op, deadline: Deadline) -> Result<Outcome, EntryError> {
         let inner = &self.inner;
         let slot = entry_slot(&key.name);
         let is_read = op == Op::Get;
@@ -387,7 +405,7 @@ impl Inner {
         tracing::debug!(target: ROUTE, slot, owner = node, "sending the request to the slot's owner");
         match owner {
             Some(owner) if owner.node == self.me => self.here(slot, request, deadline).await,
-            Some(owner) => Box::pin(self.there(slot, owner, &request, deadline)).await,
+            Some(owner) => self.there(slot, owner, &request, deadline).await,
             None => Attempt::Again(Cause::Unserved),
         }
     }

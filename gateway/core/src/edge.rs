@@ -7,12 +7,14 @@ mod meters;
 pub mod trace;
 
 use std::cell::Cell;
+use std::pin::pin;
 
 use axum::extract::{FromRequestParts, MatchedPath, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::Response;
-use tracing::Instrument;
+use tracing::level_filters::LevelFilter;
+use tracing::{Instrument, Span};
 use ultrakv_actors::clock::Clock;
 
 use self::meters::Meters;
@@ -35,6 +37,9 @@ const GENERATING_ROUTES: [&str; 3] = [
     "/v1/chat/completions",
     "/v1/completions",
 ];
+
+/// The route of single entries.
+const ENTRY_ROUTE: &str = "/v1/kv/entries/{key}";
 
 /// The name of a request, from its client or made here.
 #[derive(Debug, Clone)]
@@ -135,16 +140,24 @@ impl Edge {
             .extensions()
             .get::<Peer>()
             .map(|Peer(address)| *address);
-        let span = tracing::info_span!(
-            "request", door = self.door.name(), method, route = %route, request_id = id.as_str(),
-            trace_id = trace.id(), peer = peer.map(tracing::field::display),
-        );
+        let new_span = || {
+            tracing::info_span!(
+                "request", door = self.door.name(), method, route = %route, request_id = id.as_str(),
+                trace_id = trace.id(), peer = peer.map(tracing::field::display),
+            )
+        };
+        // A span is a tenth of what an entry request costs, and such a request logs nothing unless it fails.
+        let is_debugged = LevelFilter::current() >= LevelFilter::DEBUG;
+        let span = (is_debugged || route != ENTRY_ROUTE).then(new_span);
 
-        let answer = trace::within(trace, &id, next(request));
+        let answer = pin!(next(request));
+        let answer = trace::within(trace, &id, answer);
         let answer = IS_AUDITED.scope(Cell::new(is_audited), async {
             (answer.await, IS_AUDITED.with(Cell::get))
         });
-        let (response, is_audited) = answer.instrument(span.clone()).await;
+        let (response, is_audited) = answer
+            .instrument(span.clone().unwrap_or_else(Span::none))
+            .await;
 
         let status = response.status();
         if is_audited || is_refusal(&response) {
@@ -161,11 +174,12 @@ impl Edge {
         let elapsed = stopwatch.elapsed();
         let elapsed_ms =
             f64::from(u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)) / 1_000.0;
-        let code = status.as_u16();
         if status.is_server_error() {
-            span.in_scope(|| tracing::warn!(status = code, elapsed_ms, "request failed"));
-        } else if tracing::enabled!(tracing::Level::DEBUG) {
-            span.in_scope(|| tracing::debug!(status = code, elapsed_ms, "request answered"));
+            let _entered = span.unwrap_or_else(new_span).entered();
+            tracing::warn!(status = status.as_u16(), elapsed_ms, "request failed");
+        } else if is_debugged {
+            let _entered = span.map(Span::entered);
+            tracing::debug!(status = status.as_u16(), elapsed_ms, "request answered");
         }
         self.meters
             .record((self.door, route, method), status, elapsed);

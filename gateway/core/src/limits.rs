@@ -7,7 +7,7 @@
 pub mod quota;
 pub mod rate;
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
@@ -230,7 +230,7 @@ impl Limits {
             body,
             received: Arc::clone(&received),
         });
-        let answer = next(Request::from_parts(parts, body));
+        let answer = pin!(next(Request::from_parts(parts, body)));
 
         let left = self.clock.remaining(deadline) + HANDLER_LEAD;
         let response = match tokio::time::timeout(left, answer).await {

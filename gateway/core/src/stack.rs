@@ -3,9 +3,11 @@
 //! From the outside in: request id and error rendering, CORS, panic handling, request limits, authentication, rate limits,
 //! routes. The order matters: limits apply before a request is inspected, and rate limits need the caller's identity.
 //!
-//! The steps call each other inside one layer, because axum clones and boxes everything below a layer for each request.
+//! The steps call each other inside one layer, because axum clones and boxes everything below a layer for each request. Each pins
+//! the next one's future before it wraps it, so that the future is not copied.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::Router;
@@ -82,8 +84,9 @@ impl Steps {
         DefaultBodyLimit::disable().apply(&mut request);
         let rated = |request| self.rates.hold(request, next);
         let guarded = |request| self.guard.hold(request, rated);
-        let limited = AssertUnwindSafe(self.limits.hold(request, guarded));
-        limited.catch_unwind().await.unwrap_or_else(edge::panicked)
+        let limited = pin!(self.limits.hold(request, guarded));
+        let caught = AssertUnwindSafe(limited).catch_unwind();
+        caught.await.unwrap_or_else(edge::panicked)
     }
 }
 

@@ -4,7 +4,7 @@
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, OnlyIf};
@@ -145,7 +145,7 @@ async fn get_entry(
             "it was never written, was deleted, has expired or, if it is `cached`, was evicted",
         )
     })?;
-    let mut response = value.into_response();
+    let mut response = response_with(value);
     let headers = response.headers_mut();
     let octets = HeaderValue::from_static("application/octet-stream");
     headers.insert(header::CONTENT_TYPE, octets);
@@ -219,7 +219,10 @@ async fn put_entry(
     let value = body.bytes.clone();
     let put = entries.put(&domain, name.as_bytes(), value, options, deadline);
     let version = put.await?;
-    let mut response = axum::Json(EntryPutAnswer { version }).into_response();
+    let body = serde_json::to_vec(&EntryPutAnswer { version }).unwrap_or_default();
+    let mut response = response_with(body);
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(header::CONTENT_TYPE, json);
     if let Some(tag) = tag(version) {
         response.headers_mut().insert(header::ETAG, tag);
     }
@@ -263,9 +266,16 @@ async fn delete_entry(
     }))
 }
 
+/// A response with room for its own headers and those of the listener.
+fn response_with(body: impl Into<axum::body::Body>) -> Response {
+    let mut response = Response::new(body.into());
+    *response.headers_mut() = HeaderMap::with_capacity(12);
+    response
+}
+
 /// A version as an entity tag.
 fn tag(version: u64) -> Option<HeaderValue> {
-    HeaderValue::from_str(&format!("\"{version}\"")).ok()
+    HeaderValue::from_str(&["\"", itoa::Buffer::new().format(version), "\""].concat()).ok()
 }
 
 /// What the request's headers demand. Lists and weak tags are refused: a version is one and exact.

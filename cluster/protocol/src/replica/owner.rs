@@ -317,6 +317,13 @@ impl Replica {
         owner.serving == Serving::Open && !owner.has_proposed() && owner.has_all(to)
     }
 
+    /// Starts loading the owner's state into the processor's caches.
+    pub fn prefetch(&self) {
+        if let Role::Owner(owner) = &self.role {
+            ultrakv_cache::near::ask_all(&**owner);
+        }
+    }
+
     /// Whether it serves as the slot's only replica with nothing under way, so that a write is committed at once.
     #[must_use]
     pub fn is_sole(&self) -> bool {

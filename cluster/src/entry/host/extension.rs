@@ -407,6 +407,7 @@ impl ShardExtension {
         logging.handle(node, replica, (slot, event), &mut around, &mut effects);
         self.promised_bytes = self.promised_bytes.saturating_add(bytes(replica));
         mark(&mut self.restless, slot, replica.is_restless());
+        self.replicas.changed(slot);
         self.note_joining(slot, world.now);
         for effect in effects.drain(..) {
             self.carry_out(slot, effect, world);

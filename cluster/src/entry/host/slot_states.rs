@@ -9,7 +9,7 @@ use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use ultrakv_actors::{BootId, DomainTag};
-use ultrakv_cache::SLOT_COUNT;
+use ultrakv_cache::{SLOT_COUNT, near};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{Ownership, Wish};
 use ultrakv_wire::NodeId;
@@ -77,8 +77,17 @@ impl SlotStates {
         self.slots.get(usize::from(slot)).map(ArcSwapOption::load)
     }
 
+    /// Starts loading what a request for a slot will read.
+    pub(super) fn prefetch(&self, slot: u16) {
+        let index = usize::from(slot);
+        if let Some((word, epoch)) = self.slots.get(index).zip(self.epochs.get(index)) {
+            near::ask(word);
+            near::ask(epoch);
+        }
+    }
+
     /// Whether more is known of who has a slot than this epoch says.
-    pub(super) fn is_newer(&self, slot: u16, epoch: Epoch) -> bool {
+    pub(in crate::entry) fn is_newer(&self, slot: u16, epoch: Epoch) -> bool {
         let known = self.epochs.get(usize::from(slot));
         known.is_some_and(|known| known.load(Ordering::SeqCst) > epoch.0)
     }

@@ -194,7 +194,7 @@ impl EntryRouter {
     async fn ask_each(&self, calls: Vec<Call>, deadline: Deadline) -> Vec<Ended> {
         let mut asked = Vec::with_capacity(calls.len());
         for (index, key, op) in calls {
-            asked.push(async move { (index, self.ask(key, op, deadline).await) });
+            asked.push(async move { (index, self.ask_owner(key, op, deadline).await) });
         }
         join_all(asked).await
     }

@@ -288,11 +288,17 @@ fn beyond(rate: Rate, allowance: Allowance) -> Problem {
 
 /// What tells a client how it stands, whatever its request came to.
 fn add_standing(headers: &mut HeaderMap, rate: Rate, allowance: Allowance) {
-    let policy = format!("{};w={}", rate.requests, rate.window.as_secs());
+    let [mut requests, mut window] = [itoa::Buffer::new(); 2];
+    let policy = [
+        requests.format(rate.requests),
+        ";w=",
+        window.format(rate.window.as_secs()),
+    ]
+    .concat();
     headers.insert(LIMIT, HeaderValue::from(rate.requests));
     headers.insert(REMAINING, HeaderValue::from(allowance.left));
     headers.insert(RESET, HeaderValue::from(seconds(allowance.full_ms)));
-    if let Ok(policy) = HeaderValue::try_from(policy) {
+    if let Ok(policy) = HeaderValue::from_str(&policy) {
         headers.insert(POLICY, policy);
     }
 }

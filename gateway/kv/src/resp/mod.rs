@@ -17,10 +17,11 @@ mod topology;
 mod transaction;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
+use std::sync::{Arc, LazyLock};
 
 use futures::future::BoxFuture;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Mutex, Semaphore};
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
@@ -35,6 +36,17 @@ use crate::blocks::HeldLeases;
 
 /// Locks that the hash slots share.
 const LOCKS: usize = 1_024;
+
+/// Threads for small commands, on half of the cores. Waking another thread costs more than such a command, so few busy threads are
+/// faster than many that sleep. They last as long as the process, since commands start timers of the shards.
+static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut builder = Builder::new_multi_thread();
+    builder
+        .worker_threads(cores.div_ceil(2))
+        .thread_name("resp");
+    builder.enable_all().build().ok()
+});
 
 /// A reply, or the error reply that ended a command early.
 type Outcome<T = Reply> = Result<T, Reply>;
@@ -96,6 +108,18 @@ impl RespProtocol {
             gate,
             address,
         }))
+    }
+
+    /// Where its listener should run. Blocks are copied and hashed, which takes all cores.
+    #[must_use]
+    pub fn runtime(&self) -> Handle {
+        let mut services = self.0.state.settings.services.values();
+        if services.any(|it| it.resp_values.as_deref() == Some("blocks")) {
+            return Handle::current();
+        }
+        RUNTIME
+            .as_ref()
+            .map_or_else(Handle::current, |it| it.handle().clone())
     }
 }
 

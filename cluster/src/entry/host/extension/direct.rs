@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use ultrakv_actors::{Deadline, GuestWorld};
-use ultrakv_cache::EntryBox;
-use ultrakv_cluster_protocol::replica::{Answer, Event, Found, Key, Op, Request, Version};
+use ultrakv_cache::{EntryBox, EntryTable, near};
+use ultrakv_cluster_protocol::replica::{Answer, Event, Found, Key, Op, Replica, Request, Version};
 use ultrakv_cluster_transport::trace;
 
 use super::ShardExtension;
@@ -13,6 +13,9 @@ use crate::entry::EntryAck;
 use crate::entry::host::Shared;
 use crate::entry::host::replies::DIRECT;
 use crate::entry::host::store::with_parts;
+
+/// The most entries of a window that are prefetched from one shard.
+const PREFETCHED_MAX: usize = 64;
 
 /// A request about one name of a domain.
 pub(in crate::entry) struct Direct<'a> {
@@ -33,24 +36,71 @@ impl Shared {
         deadline: Deadline,
     ) {
         for (shard, port) in self.ports.iter().enumerate() {
-            let is_here = |call: &&mut Direct<'_>| self.shard_of(call.slot) == Some(shard);
-            let mut here = calls.iter_mut().filter(is_here).peekable();
-            if here.peek().is_some() {
+            if calls
+                .iter()
+                .any(|call| self.shard_of(call.slot) == Some(shard))
+            {
                 port.try_turn(|extension: &mut ShardExtension, world| {
                     if !deadline.passed(world.now) {
-                        extension.serve(scope, here, ack, world);
+                        extension.serve(scope, calls, ack, world);
                     }
                 });
             }
         }
     }
+
+    /// The same for one call.
+    pub(in crate::entry) async fn ask_now(
+        &self,
+        slot: u16,
+        (key, op): (&Key, &Op),
+        ack: EntryAck,
+        deadline: Deadline,
+    ) -> Option<Answer> {
+        // A caller that never waits must still let other tasks run.
+        tokio::task::consume_budget().await;
+        let mut call = Direct {
+            slot,
+            name: &key.name,
+            op: op.clone(),
+            answer: None,
+        };
+        self.serve_now(key, std::slice::from_mut(&mut call), ack, deadline);
+        call.answer
+    }
 }
 
 impl ShardExtension {
-    pub(super) fn serve<'a, 'b: 'a>(
+    /// Loads what several calls will need, so that their cache misses overlap.
+    fn prefetch(&self, scope: &Key, calls: &[Direct<'_>], entries: &EntryTable<'_>) {
+        let here = calls
+            .iter()
+            .filter(|call| self.replicas.open_at(call.slot).is_some());
+        let (mut hashes, mut count) = ([0; PREFETCHED_MAX], 0);
+        for (hash, call) in hashes.iter_mut().zip(here.clone()) {
+            self.shared.words.prefetch(call.slot);
+            if !matches!(call.op, Op::Get)
+                && let Some(replica) = self.replicas.get(call.slot)
+            {
+                near::ask_all(replica);
+            }
+            let at = EntryBox(call.slot);
+            *hash = with_parts(&scope.domain, call.name, |place| {
+                EntryTable::hash(at, place)
+            });
+            count += 1;
+        }
+        entries.prefetch(hashes.split_at(count).0);
+        let writes = here.filter(|call| !matches!(call.op, Op::Get));
+        writes
+            .filter_map(|call| self.replicas.get(call.slot))
+            .for_each(Replica::prefetch);
+    }
+
+    pub(super) fn serve(
         &mut self,
         scope: &Key,
-        calls: impl Iterator<Item = &'a mut Direct<'b>>,
+        calls: &mut [Direct<'_>],
         ack: EntryAck,
         world: &mut GuestWorld<'_>,
     ) {
@@ -64,20 +114,22 @@ impl ShardExtension {
         if scope.is_group() || !self.shared.links.tenure.is_held() {
             return;
         }
+        if calls.len() > 1 {
+            self.prefetch(scope, calls, &world.entries);
+        }
         let mut served = 0;
         for call in calls {
-            let Some(replica) = self.replicas.get(call.slot) else {
+            // Only a slot's own shard has its replica.
+            let open = self.replicas.open_at(call.slot);
+            let Some(epoch) = open.filter(|epoch| !self.shared.words.is_newer(call.slot, *epoch))
+            else {
                 continue;
             };
-            let epoch = replica.epoch();
-            if !replica.is_open() || self.shared.words.is_newer(call.slot, epoch) {
-                continue;
-            }
             let is_delete = matches!(call.op, Op::Delete { .. });
             let awaits_disk = ack == EntryAck::Disk || is_delete && self.shared.log.get().is_some();
             if matches!(call.op, Op::Get) {
                 call.answer = read(scope, call, world);
-            } else if replica.is_sole() && !awaits_disk {
+            } else if !awaits_disk && self.replicas.get(call.slot).is_some_and(Replica::is_sole) {
                 let request = Request {
                     ticket: DIRECT,
                     epoch,
