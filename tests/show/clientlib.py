@@ -110,6 +110,17 @@ def peak_resident_bytes(node):
     return next(int(line.split()[1]) * KIB for line in lines if line.startswith("VmHWM:"))
 
 
+def cpu_seconds(pid):
+    stat = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def metric(node, name):
+    """The sum over all labels. A shard's counters lag by up to one of its ticks."""
+    lines = node.get("/metrics", "admin")[1].decode().splitlines()
+    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith((f"{name} ", f"{name}{{")))
+
+
 def certificate(folder):
     """The files of a self-signed certificate for 127.0.0.1 and of its key. Needs `openssl`."""
     cert, key = pathlib.Path(folder, "cert.pem"), pathlib.Path(folder, "key.pem")

@@ -13,6 +13,8 @@ import nodes
 
 SETTINGS = {"resp": {"bind": "127.0.0.1:0"}}
 BLOCKS = {"services": {"default": {"resp_values": "blocks"}}}
+# For benchmarks: rates are counted, with a limit that is never reached.
+UNLIMITED = {"limits": {"block_rate": "4000000000/minute"}, "cache": {"bytes_max": 2 << 30}}
 # In 2096, so that nothing expires during a run.
 FUTURE_SECONDS = 4_000_000_000
 
@@ -32,7 +34,7 @@ def program(name: str) -> str | None:
 
 
 @contextlib.contextmanager
-def reference():
+def reference(*options):
     """Runs a real server without persistence, and yields its port."""
     executable, [number] = program("server"), nodes.free_ports(1)
     if not executable:
@@ -40,7 +42,7 @@ def reference():
     with tempfile.TemporaryDirectory(prefix="ultrakv-show-") as folder:
         server = pathlib.Path(folder, "redis-server")
         server.symlink_to(executable)
-        command = [server, "--bind", "127.0.0.1", "--port", str(number), "--save", ""]
+        command = [server, "--bind", "127.0.0.1", "--port", str(number), "--save", "", *map(str, options)]
         with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as process:
             try:
                 if not any(b"Ready to accept" in line for line in process.stdout):
@@ -83,6 +85,11 @@ class Raw:
     def pipeline(self, commands) -> list[bytes]:
         self.socket.sendall(b"".join(encode(*words) for words in commands))
         return [self.read() for _ in commands]
+
+
+def info(number: int) -> dict[str, str]:
+    with Raw(number) as client:
+        return dict(line.split(":", 1) for line in client.call("INFO").decode().splitlines() if ":" in line)
 
 
 def random_command(draw: random.Random, keys: list[str]) -> list:

@@ -1,12 +1,21 @@
-"""Settings for vLLM's CPU build, shared by tests/show/vllm-prefix and the tests that run vLLM."""
+"""Settings and servers for vLLM's CPU build and LMCache, shared by the scripts and tests that run them."""
 
+import contextlib
+import json
 import os
+import pathlib
 import random
+import sys
 
 import clientlib
 import lib
+import nodes
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LMCACHE = pathlib.Path(sys.executable).with_name("lmcache")
+CHUNK_TOKENS = 256
+# Prompts end this many tokens after a multiple of CHUNK_TOKENS, so that all caches load the same tokens.
+TAIL = 16
 # No telemetry, loopback only, and no compilation, which would take a minute.
 ENVIRONMENT = {
     "VLLM_NO_USAGE_STATS": "1",
@@ -33,3 +42,53 @@ def prompt(seed, length):
     """Token ids that repeat a random passage. To continue it, the model must attend to tokens half a prompt away."""
     passage = random.Random(seed).choices(range(1000, 20000), k=length // 2 + 8)
     return (passage * 2)[:length]
+
+
+@contextlib.contextmanager
+def server(logs, name, command, port):
+    with (logs / f"{name}.log").open("w") as log:
+        try:
+            with clientlib.process(command, port, 600, env=os.environ | ENVIRONMENT, stdout=log, stderr=log):
+                yield f"127.0.0.1:{port}"
+        except BaseException:
+            print(pathlib.Path(log.name).read_text()[-4000:], file=sys.stderr)
+            raise
+
+
+@contextlib.contextmanager
+def serve(logs, name, connector):
+    """Runs vLLM without a prefix cache of its own, and yields its address."""
+    (port,) = nodes.free_ports(1)
+    flags = f"--model {MODEL} --host 127.0.0.1 --port {port} --dtype float32 --enforce-eager --max-model-len 8192"
+    flags += " --no-enable-prefix-caching --enable-prompt-tokens-details"
+    command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", *flags.split(), "--kv-transfer-config", json.dumps(connector)]
+    with server(logs, name, command, port) as address:
+        complete(address, [1000] * TAIL)
+        yield address
+
+
+def complete(address, prompt, tokens=16):
+    """The time to the first token in ms, the generated tokens, and how many of the prompt's were cached."""
+    body = {"prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
+    first, lines = lib.first_event_ms(address, "/v1/completions", body | {"stream": True, "stream_options": {"include_usage": True}})
+    events = [json.loads(line) for line in lines[:-1]]
+    generated = [token for event in events for choice in event["choices"] for token in choice["token_ids"]]
+    assert len(generated) == tokens, events
+    return first, generated, (events[-1]["usage"].get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+
+
+def resp_adapter(port):
+    """LMCache's own adapter for Redis."""
+    return json.dumps({"type": "resp", "host": "127.0.0.1", "port": port})
+
+
+@contextlib.contextmanager
+def lmcache(logs, name, resp_port):
+    """Runs LMCache's server in front of a Redis port. Yields its HTTP address and vLLM's connector to it."""
+    port, http = nodes.free_ports(2)
+    connector = {"kv_connector": "LMCacheMPConnector", "kv_role": "kv_both"}
+    connector["kv_connector_extra_config"] = {"lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": port}
+    flags = f"server --host 127.0.0.1 --port {port} --http-host 127.0.0.1 --http-port {http} --l1-size-gb 1.5 --no-l1-use-lazy"
+    flags += f" --eviction-policy LRU --supported-transfer-mode auto --shm-name ultrakv-show-{port} --chunk-size {CHUNK_TOKENS}"
+    with server(logs, name, [LMCACHE, *flags.split(), "--l2-adapter", resp_adapter(resp_port)], http) as control:
+        yield control, connector
