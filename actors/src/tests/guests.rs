@@ -98,6 +98,10 @@ impl ShardGuest for Shelf {
     fn goes_on(&self) -> bool {
         self.toil > 0
     }
+
+    fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
+        Some(self)
+    }
 }
 
 pub(super) fn admit(cache: &CacheHandle) -> Arc<Shelves> {
@@ -154,6 +158,30 @@ async fn every_life_of_a_shard_has_one_guest_and_begins_without_entries() {
                 .all(|life| *life == begun[2] || life.1 != begun[2].1)
     );
     assert!(!rig.cache.admit(Arc::new(Library(Arc::default()))));
+}
+
+#[tokio::test]
+async fn a_caller_takes_a_turn_only_while_the_shard_is_idle_and_a_panic_in_it_restarts_the_shard() {
+    let rig = Rig::start(plan(1 << 20, 1)).await;
+    assert_eq!(rig.shelve(&[0], Bytes::new()).await, Ok(true));
+    let port = rig.port(&[0]);
+    let is_stored = || {
+        let mut found = None;
+        port.try_turn(|_: &mut Shelf, world| found = Some(world.entries.get(AT, &[0]).is_some()));
+        found
+    };
+    assert_eq!(is_stored(), Some(true));
+    let stall = rig.cache.stall_shard(0).await.unwrap();
+    assert_eq!(is_stored(), None);
+    drop(stall);
+    rig.shelved(&[0]).await.unwrap();
+
+    port.try_turn(|_: &mut Shelf, _| panic!("told to panic"));
+    assert_eq!(is_stored(), None, "the state was used after a panic");
+    while rig.shelved(&[0]).await != Ok(None) {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(is_stored(), Some(false));
 }
 
 #[tokio::test]

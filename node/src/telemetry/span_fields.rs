@@ -74,3 +74,28 @@ impl<'w> FormatFields<'w> for SpanFields {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Seek as _};
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn span_fields_keep_their_types_and_their_text() {
+        let mut file = Arc::new(tempfile::tempfile().unwrap());
+        let log = tracing_subscriber::fmt().json().fmt_fields(SpanFields);
+        tracing::subscriber::with_default(log.with_writer(Arc::clone(&file)).finish(), || {
+            let span = tracing::info_span!("request", text = "\"}\n", count = 1, shown = %"a\\b");
+            span.record("count", 2);
+            span.in_scope(|| tracing::info!("done"));
+        });
+        let mut line = String::new();
+        file.rewind().unwrap();
+        file.read_to_string(&mut line).unwrap();
+        let line: serde_json::Value = serde_json::from_str(&line).unwrap();
+        let span = serde_json::json!({"name": "request", "text": "\"}\n", "count": 2, "shown": "a\\b"});
+        assert_eq!(line["span"], span);
+    }
+}

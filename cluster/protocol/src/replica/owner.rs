@@ -334,6 +334,7 @@ impl Replica {
             && owner.peers.is_empty()
             && owner.joiners.is_empty()
             && owner.recent.writes.is_empty()
+            && owner.parked.is_empty()
             && self.list.is_empty()
     }
 

@@ -17,6 +17,10 @@ impl Replica {
     /// After every event: commits what all have, answers who waited for it, sends what is new, and asks Raft for what
     /// has become possible.
     pub(super) fn settle(&mut self, world: &mut World<'_>, effects: &mut Vec<Effect>) {
+        // A sole replica has committed and answered each write at once.
+        if self.is_sole() {
+            return;
+        }
         loop {
             let before = self.list.committed();
             self.commit(world, effects);

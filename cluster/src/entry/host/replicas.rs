@@ -1,6 +1,6 @@
 //! A shard's replicas, indexed by slot.
 
-use ultrakv_cache::SLOT_COUNT;
+use ultrakv_cache::{SLOT_COUNT, near};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::Replica;
 
@@ -31,6 +31,15 @@ impl Replicas {
 
     pub(super) fn get_mut(&mut self, slot: u16) -> Option<&mut Replica> {
         self.slots.get_mut(usize::from(slot))?.as_deref_mut()
+    }
+
+    /// Starts loading what is kept here for a slot.
+    pub(super) fn prefetch(&self, slot: u16) {
+        let index = usize::from(slot);
+        if let Some((replica, open)) = self.slots.get(index).zip(self.open.get(index)) {
+            near::ask(replica);
+            near::ask(open);
+        }
     }
 
     /// Must follow every change of a replica.

@@ -2,8 +2,6 @@
 //!
 //! LMCache cannot parse an error, so a cache that is full or busy answers like one that has evicted the block.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
@@ -52,7 +50,11 @@ pub(super) async fn run(
         }
         "exists" => {
             for key in arguments {
-                replies.push(flag(exists(scope, key, service).await?));
+                replies.push(match exists(scope, key).await {
+                    Ok(is_present) => flag(is_present),
+                    Err(RequestError::Busy) => flag(false),
+                    Err(error) => return Err(failed(error)),
+                });
             }
         }
         "del" | "unlink" => {
@@ -96,26 +98,19 @@ async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
 
 const fn ignore(_chunk: &[u8]) {}
 
-async fn exists(scope: &Scope<'_>, key: &[u8], service: &str) -> Outcome<bool> {
+async fn exists(scope: &Scope<'_>, key: &[u8]) -> Result<bool, RequestError> {
     let (state, addresses) = (&scope.shared.state, [name::address(&scope.domain, key)]);
-    let (cluster, lease_ms) = (
-        &state.cluster,
-        LEASE_MS.min(state.settings.cache.lease_ms_max),
-    );
-    let found = cluster.exists(&scope.domain, &addresses, Some(lease_ms), scope.deadline);
-    let found = match found.await {
-        Ok(found) => found,
-        Err(RequestError::Busy) => return Ok(false),
-        Err(error) => return Err(failed(error)),
-    };
-    let is_present = found.prefix_blocks() > 0;
-    if !found.held.is_empty() {
-        let lease = Duration::from_millis(u64::from(lease_ms));
-        let until = state.clock.deadline(lease);
-        // Past the limit on leases the block is still there, only unprotected.
-        let _full = scope.shared.leases.hold(service, found.held, until);
+    let (cluster, domain) = (&state.cluster, &scope.domain);
+    let ms = LEASE_MS.min(state.settings.cache.lease_ms_max);
+    let here = cluster
+        .cache()
+        .lease(domain, &addresses, ms, scope.deadline);
+    if here.await? == [true] && cluster.cache().disk().is_none() {
+        return Ok(true);
     }
-    Ok(is_present)
+    // This leases the block on another node, or reads it ahead from disk.
+    let found = cluster.exists(domain, &addresses, Some(ms), scope.deadline);
+    Ok(Box::pin(found).await?.prefix_blocks() > 0)
 }
 
 async fn set(scope: &Scope<'_>, key: &[u8], value: &Bytes, ttl_ms: Option<u64>) -> Outcome {

@@ -32,7 +32,6 @@ use ultrakv_gateway_core::server::{BinaryHandler, Client, Transport};
 use ultrakv_wire::resp::Reply;
 
 use crate::KvState;
-use crate::blocks::HeldLeases;
 
 /// Locks that the hash slots share.
 const LOCKS: usize = 1_024;
@@ -67,8 +66,6 @@ struct Shared {
     /// Windows in progress. Redis clients do not retry, so they wait here and leave half of the node's limit to HTTP.
     turns: Semaphore,
     buffer_bytes: Arc<Semaphore>,
-    /// Apart from those of HTTP clients, which many lookups would crowd out.
-    leases: HeldLeases,
     next_client_id: AtomicI64,
     commands: metrics::Counter,
 }
@@ -101,7 +98,6 @@ impl RespProtocol {
             locks: (0..LOCKS).map(|_| Mutex::new(())).collect(),
             turns: Semaphore::new(usize::try_from(turns).unwrap_or(1)),
             buffer_bytes: Arc::new(Semaphore::new(memory::TOTAL_BYTES_MAX)),
-            leases: HeldLeases::new(state.clock.clone()),
             next_client_id: AtomicI64::new(1),
             commands: metrics::counter!("ultrakv_resp_commands_total"),
             state,

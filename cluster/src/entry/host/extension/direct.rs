@@ -73,12 +73,15 @@ impl Shared {
 impl ShardExtension {
     /// Loads what several calls will need, so that their cache misses overlap.
     fn prefetch(&self, scope: &Key, calls: &[Direct<'_>], entries: &EntryTable<'_>) {
+        for call in calls {
+            self.replicas.prefetch(call.slot);
+            self.shared.words.prefetch(call.slot);
+        }
         let here = calls
             .iter()
             .filter(|call| self.replicas.open_at(call.slot).is_some());
         let (mut hashes, mut count) = ([0; PREFETCHED_MAX], 0);
         for (hash, call) in hashes.iter_mut().zip(here.clone()) {
-            self.shared.words.prefetch(call.slot);
             if !matches!(call.op, Op::Get)
                 && let Some(replica) = self.replicas.get(call.slot)
             {

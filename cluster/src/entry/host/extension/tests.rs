@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ultrakv_actors::{Clock, Node, NodePlan};
-use ultrakv_cache::{Budget, SLOT_COUNT, Shard, ShardConfig};
-use ultrakv_cluster_protocol::replica::{Delay, Haste, Key, Op, Proposal};
+use ultrakv_cache::{Budget, EntryClass, SLOT_COUNT, Shard, ShardConfig};
+use ultrakv_cluster_protocol::replica::{Delay, Haste, Key, OnlyIf, Op, Proposal};
 
 use super::super::{EntryHost, HostLinks, HostPlan, Proposer, Tenured};
 use super::*;
@@ -110,6 +110,25 @@ impl Rig {
         self.guest.handle(messages, &mut world);
     }
 
+    /// Serves one call on this thread, if that is possible.
+    fn serve_now(&mut self, slot: u16, op: Op, ack: EntryAck) -> Option<Answer> {
+        let mut effects = Vec::new();
+        let mut world = GuestWorld {
+            now: self.clock.now(),
+            shard: 0,
+            life: life(1).boot,
+            entries: self.entries.entries(&mut effects),
+        };
+        let (name, answer) = (&b"name"[..], None);
+        let scope = Key {
+            domain: [0; 32],
+            name: name.into(),
+        };
+        let mut calls = [direct::Direct { slot, name, op, answer }];
+        self.guest.serve(&scope, &mut calls, ack, &mut world);
+        calls[0].answer.take()
+    }
+
     /// Asks for an entry of a slot; the answer must come within the turn.
     fn ask(&mut self, slot: u16) -> Answer {
         let (reply, mut answer) = oneshot::channel();
@@ -200,4 +219,54 @@ async fn a_tenure_that_came_back_within_a_turn_serves_nothing_that_was_lost_befo
         matches!(&answer, Answer::Moved(to) if to.epoch == Epoch(2)),
         "{answer:?}"
     );
+}
+
+fn put(ttl_ms: Option<u64>) -> Op {
+    Op::Put {
+        value: Arc::from(&b"value"[..]),
+        class: EntryClass::Kept,
+        ttl_ms,
+        only_if: OnlyIf::Always,
+    }
+}
+
+#[tokio::test]
+async fn a_caller_serves_itself_only_what_needs_no_wait() {
+    let mut rig = Rig::start().await;
+    rig.learn(1, 1);
+    assert_eq!(rig.ask(3), Answer::Found(None));
+    assert_eq!(rig.serve_now(3, put(None), EntryAck::Disk), None);
+    let written = rig.serve_now(3, put(None), EntryAck::All);
+    assert!(matches!(written, Some(Answer::Done { existed: false, .. })));
+    let read = rig.serve_now(3, Op::Get, EntryAck::All);
+    assert!(matches!(read, Some(Answer::Found(Some(_)))));
+    assert_eq!(read, Some(rig.ask(3)));
+
+    assert!(rig.serve_now(3, put(Some(0)), EntryAck::All).is_some());
+    assert_eq!(rig.serve_now(3, Op::Get, EntryAck::All), None, "expired");
+    assert_eq!(rig.ask(3), Answer::Found(None));
+
+    let mut replicated = word(3, 2, 1);
+    replicated.ownership.in_sync.push(life(2));
+    rig.host.learn([replicated]);
+    rig.ask(3);
+    assert_eq!(rig.serve_now(3, put(None), EntryAck::All), None);
+    assert!(rig.serve_now(3, Op::Get, EntryAck::All).is_some());
+}
+
+#[tokio::test]
+async fn a_caller_reads_nothing_of_a_slot_that_was_lost_or_a_domain_that_was_purged() {
+    let mut rig = Rig::start().await;
+    rig.learn(1, 1);
+    for slot in [3, 4] {
+        rig.ask(slot);
+        assert!(rig.serve_now(slot, Op::Get, EntryAck::All).is_some());
+    }
+    let host = rig.host.clone();
+    *rig.still.meanwhile.lock() = Some(Box::new(move || host.learn([word(3, 2, 2)])));
+    assert_eq!(rig.serve_now(3, Op::Get, EntryAck::All), None);
+    rig.host.shared().words.retire(DomainTag([0; 16]));
+    assert_eq!(rig.serve_now(4, Op::Get, EntryAck::All), None);
+    rig.turn(Vec::new());
+    assert_eq!(rig.serve_now(4, put(None), EntryAck::All), None);
 }
