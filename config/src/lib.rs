@@ -8,6 +8,7 @@
 //!            yaml, environment            settle, check
 //! ```
 
+mod address;
 mod check;
 mod dotenv;
 mod environment;

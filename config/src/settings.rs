@@ -360,6 +360,8 @@ pub struct LimitSettings {
 pub struct LogSettings {
     /// The shape of a line.
     pub format: LogFormat,
+    /// Whether JSON lines use the field names of the Elastic Common Schema.
+    pub ecs: bool,
     /// What is said: a level, or directives such as `info,ultrakv_gateway=debug`.
     pub level: String,
 }
@@ -400,6 +402,7 @@ impl Default for Settings {
             audit: AuditSettings::default(),
             log: LogSettings {
                 format: LogFormat::Auto,
+                ecs: false,
                 level: "info".to_owned(),
             },
         }

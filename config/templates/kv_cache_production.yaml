@@ -1,88 +1,42 @@
-# UltraKV: settings for production.
+# UltraKV: production settings for each node.
 #
-#   ultrakv config check --config config/templates/kv_cache_production.yaml
-#   ultrakv start        --config config/templates/kv_cache_production.yaml
+#   cp config/templates/kv_cache_production.yaml config/kv_cache.yaml
 #
-# This file has every `kv_cache` key of the original system. A key marked "not yet" is not implemented and causes a
-# warning; delete the line to silence it. Examples of UltraKV's own settings follow, commented out.
-# `ultrakv config schema` describes every key; `ultrakv config show` prints the effective values and their sources.
-
-preset: production  # development, production, high_performance, memory_efficient, bulk_processing
+# docker-compose.yml reads that copy; without Docker, pass `--config config/kv_cache.yaml`. Variables in .env override it.
+# docs/configuration.md describes every key.
 
 kv_cache:
   enabled: true
 
-  # Shape of the model. A loaded model uses its own; these two are read by `ultrakv config plan`.
-  num_heads: 16
-  head_dim: 128
+  # The budget of one node. docker-compose.yml starts nine nodes.
+  max_memory_mb: 1024
+  # A second budget, in tokens; the first one reached applies. `ultrakv config plan` converts tokens to bytes.
+  # max_tokens: 16384
 
-  # Size. max_tokens counts tokens; the first of the two budgets to be reached applies.
-  max_tokens: 16384
-  max_memory_mb: 8192
-  block_size: 256
-  # cache_size: 16384            # the old name of max_tokens
+  cache_strategy: adaptive       # or lru, lfu, paged, compressed, quantized
+  dtype: float16                 # or float32, bfloat16
 
-  # Eviction policy and block encoding: lru, lfu, adaptive, paged, compressed, quantized.
-  cache_strategy: adaptive
-  cache_mode: inference
-  enable_gc: true
-  gc_threshold: 0.8              # the fraction of the budget at which eviction starts
-  dtype: float16                 # float32, float16, bfloat16
-  monitor_memory: true
-
-  # Compression. The best lossless ratio for float16 is about 0.86; the original system's 0.3 needs
-  # use_quantization: true and a service that accepts the error: services.<name>.error_max of 0.3 or more.
+  # Lossless compression of every block. Without it, `adaptive` compresses only when memory is short.
   use_compression: true
-  compression_ratio: 0.9         # ratio of stored to original bytes
+  # Lossy, within each service's error_max.
   use_quantization: false
-  # quantization_bits: 8         # 8 or 4; read with use_quantization: true
-  compression_method: svd        # svd, lowrank, sparse: none of them can restore a block, so none is used
-  adaptive_compression: true     # not yet
-  adaptive_quantization: false   # not yet
 
-  # GPUs are used if there are any. The last two keys ask for them, with a warning if there are none.
-  pin_memory: true
-  non_blocking: true
-  # device: cuda
-  # use_cuda: true
-
-  # Evicted blocks go to disk, and blocks outlast a restart. Each node needs its own folder.
+  # Evicted blocks go to disk, and blocks and entries outlast a restart.
   enable_persistence: true
-  persistence_path: /data/kv_cache
 
-  # Prefetch blocks from other nodes of the cluster.
+  # Copy blocks from other nodes before requests need them.
   enable_prefetch: true
-  prefetch_size: 8
+  prefetch_size: 16
 
-  # Not yet: warm-up and profiling.
-  enable_warmup: false
-  warmup_samples: 100
-  enable_profiling: false
+log:
+  # The last directive logs what each response took from the cache.
+  level: warn,openraft=off,ultrakv=info,ultrakv_gateway::process=debug
 
-  # These keys have no effect: cluster.certs enables clustering. See docs/operations.md, "A cluster".
-  enable_distributed: false
-  distributed_backend: nccl      # nccl, gloo, mpi
+# The built-in model is a toy. Name a real one: a folder, or org/name on the Hugging Face hub.
+# model:
+#   folder: HuggingFaceTB/SmolLM2-135M-Instruct
 
-  # Services are always isolated and always served asynchronously.
-  multi_tenant: false
-  tenant_isolation: true
-  enable_async: true
-  async_threads: 2               # not yet
-  # num_workers: 4               # not yet
-  # batch_size: 1                # not yet
-  # min_tokens: 128              # not yet
-
-# http:
-#   bind: 127.0.0.1:7800         # another address needs auth.token_file, or another form of authentication
-# admin:
-#   bind: 127.0.0.1:7801
-# auth:
-#   token_file: /etc/ultrakv/tokens
+# Services in one group share blocks.
 # services:
 #   bul: {share_group: writers}
 #   export_ia: {share_group: writers}
-# model:
-#   folder: /models/my-llama
-# log:
-#   format: json
-#   level: info

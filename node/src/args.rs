@@ -164,6 +164,9 @@ pub(crate) struct SettingsArguments {
     /// Directory for cluster metadata [setting node.data].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: Option<String>,
+    /// Where peers reach this node, such as 10.0.0.2:7802. Its other ports and its name follow [setting cluster.address].
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) address: Option<String>,
     /// Cluster addresses of seed members, used while the data directory holds no cluster [setting cluster.join].
     #[arg(long, value_name = "HOST:PORT", num_args = 1.., value_delimiter = ',')]
     pub(crate) join: Vec<String>,
@@ -171,7 +174,7 @@ pub(crate) struct SettingsArguments {
     #[arg(long)]
     pub(crate) found: bool,
     /// Log format. The default is text on a terminal, otherwise JSON [setting log.format].
-    #[arg(long, value_name = "auto|text|json")]
+    #[arg(long, value_name = "auto|text|json|ecs")]
     pub(crate) log_format: Option<String>,
     /// error, warn, info, debug, trace, or directives [setting log.level].
     #[arg(long, value_name = "LEVEL")]
@@ -192,8 +195,8 @@ Examples:
   ultrakv start --config kv.yaml --env-file production.env
   ultrakv start --http 127.0.0.1:0 --admin 127.0.0.1:0 --announce /run/ultrakv.json
   ultrakv start --services                                          with the six business services on 8000 to 8005
-  ultrakv start --certs node-1 --data /var/lib/ultrakv --found      the first node of a cluster
-  ultrakv start --certs node-2 --data /var/lib/ultrakv --join 10.0.0.1:7802      each further node
+  ultrakv start --certs node-1 --data data --address 10.0.0.1:7802 --found                 the first node of a cluster
+  ultrakv start --certs node-2 --data data --address 10.0.0.2:7802 --join 10.0.0.1:7802    each further node
 
 On SIGTERM or Ctrl-C the node reports not ready and hands its slots to other members
 (limits.drain_timeout). It keeps serving for at least limits.shutdown_delay, then

@@ -65,6 +65,10 @@ pub(crate) async fn boot(
     warnings.extend(budgets.into_iter().flatten().chain(beyond_memory));
     warnings.iter().for_each(log_warning);
 
+    let (enabled, bytes_max) = (settings.cache.enabled, settings.cache.bytes_max);
+    let strategy = settings.cache.strategy.name();
+    tracing::info!(enabled, strategy, bytes_max, "cache settings");
+
     let mut plan = plan(&settings, engine.as_ref())?;
     plan.clock = clock.clone();
     // Only a member's blocks are asked for by others, so only it tells of them.

@@ -1,9 +1,12 @@
 //! Collects the files, variables and flags of a command line, and loads the settings from them through `config`.
 
 use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
+use ultrakv_actors::Clock;
 use ultrakv_cache::PolicyKind;
-use ultrakv_config::{ConfigError, FlagValue, Loaded, Sources};
+use ultrakv_cluster::lane::tls::Credentials;
+use ultrakv_config::{ConfigError, FlagValue, Loaded, Origin, Sources, Warning};
 
 use crate::args::SettingsArguments;
 use crate::exit::{Failure, Status};
@@ -14,7 +17,55 @@ use crate::output;
 /// # Errors
 /// Every problem found, already printed; the status is 2.
 pub(crate) fn load(arguments: &SettingsArguments) -> Result<Loaded, Failure> {
-    ultrakv_config::load(&sources(arguments)?).map_err(|error| refuse(&error))
+    resolve(&sources(arguments)?).map_err(|error| refuse(&error))
+}
+
+/// The settings, with what depends on the working directory and the node's certificate.
+pub(crate) fn resolve(sources: &Sources) -> Result<Loaded, ConfigError> {
+    let mut loaded = ultrakv_config::load(sources)?;
+    loaded.warnings.extend(unused_files(Path::new(""), sources));
+    name_from_certificate(&mut loaded);
+    Ok(loaded)
+}
+
+/// Warns about the original system's two settings files, if they are in `folder` and were not named.
+fn unused_files(folder: &Path, sources: &Sources) -> Vec<Warning> {
+    let files = [
+        (".env", "--env-file", &sources.env_files),
+        ("config/kv_cache.yaml", "--config", &sources.files),
+    ];
+    let mut warnings = Vec::new();
+    for (name, flag, named) in files {
+        let Ok(path) = folder.join(name).canonicalize() else {
+            continue;
+        };
+        let is_same = |other: &PathBuf| other.canonicalize().is_ok_and(|other| other == path);
+        if path.is_file() && !named.iter().any(is_same) {
+            warnings.push(Warning {
+                code: "config.unused_file",
+                key: name.to_owned(),
+                origin: Origin::Default,
+                message: "is in the working directory, but is not read".to_owned(),
+                hint: Some(format!("add `{flag} {name}` to use it")),
+            });
+        }
+    }
+    warnings
+}
+
+/// With `cluster.address`, a node without a name is named after the id in its certificate.
+fn name_from_certificate(loaded: &mut Loaded) {
+    let cluster = &loaded.settings.cluster;
+    // An unusable certificate is reported when the node starts.
+    if !loaded.origins.contains_key("node.name")
+        && let Some(origin) = loaded.origins.get("cluster.address").cloned()
+        && let Some(folder) = &cluster.certs
+        && let Ok(credentials) = Credentials::load(folder, Clock::machine().unix())
+    {
+        let id = credentials.node.to_string();
+        loaded.settings.node.name = format!("node-{id:.8}");
+        loaded.origins.insert("node.name".to_owned(), origin);
+    }
 }
 
 /// Prints what is wrong. Warnings would bury it; their number says where to look.
@@ -86,6 +137,7 @@ fn flags(arguments: &SettingsArguments) -> Result<Vec<FlagValue>, Failure> {
         ("model.folder", &arguments.model, "--model"),
         ("cluster.certs", &arguments.certs, "--certs"),
         ("node.data", &arguments.data, "--data"),
+        ("cluster.address", &arguments.address, "--address"),
         ("cluster.join", &join, "--join"),
         ("cluster.found", &found, "--found"),
         ("log.format", &arguments.log_format, "--log-format"),
@@ -108,6 +160,24 @@ fn flag(key: &str, value: &str, flag: &str) -> FlagValue {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn settings_files_in_the_folder_cause_a_warning_unless_they_are_named() {
+        let home = tempfile::tempdir().unwrap();
+        let folder = home.path();
+        let unused = |sources: &Sources| -> Vec<String> {
+            let warnings = unused_files(folder, sources).into_iter();
+            warnings.map(|warning| warning.key).collect()
+        };
+        let mut sources = Sources::default();
+        assert!(unused(&sources).is_empty());
+        std::fs::create_dir(folder.join("config")).unwrap();
+        std::fs::write(folder.join(".env"), "").unwrap();
+        std::fs::write(folder.join("config/kv_cache.yaml"), "").unwrap();
+        assert_eq!(unused(&sources), [".env", "config/kv_cache.yaml"]);
+        sources.env_files.push(folder.join("config/../.env"));
+        assert_eq!(unused(&sources), ["config/kv_cache.yaml"]);
+    }
 
     #[test]
     fn a_variable_of_ours_that_is_not_text_is_refused_and_others_are_passed_over() {

@@ -1,5 +1,7 @@
 //! Sets up logging to stderr and the metrics recorder behind `/metrics`.
 
+mod ecs;
+
 use std::io::{self, IsTerminal as _};
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -65,6 +67,9 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
             && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         base.with(Layer::new().with_writer(io::stderr).with_ansi(ansi))
             .try_init()
+    } else if settings.ecs {
+        let layer = Layer::new().json().event_format(ecs::Ecs);
+        base.with(layer.with_writer(io::stderr)).try_init()
     } else {
         base.with(
             Layer::new()

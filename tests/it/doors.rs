@@ -519,19 +519,14 @@ fn a_member_is_started_with_all_it_needs_or_not_at_all() {
 }
 
 #[test]
-fn the_templates_load_as_they_are() {
+fn the_templates_load_without_a_warning() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../config/templates");
     let yaml = format!("{root}/kv_cache_production.yaml");
     let env = format!("{root}/production.env.template");
     let arguments = ["config", "check", "--config", &yaml, "--env-file", &env];
     let said = ultrakv(&arguments, &[], COMMAND_WITHIN).expect("it runs");
     assert_eq!(said.code, Some(0), "{}{}", said.out, said.err);
-    assert!(
-        format!("{}{}", said.out, said.err).contains("is not implemented"),
-        "{}{}",
-        said.out,
-        said.err
-    );
+    assert_eq!(said.out.trim(), "the settings are valid", "{}", said.err);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Validation and warnings for the cluster settings.
 
+use crate::address::Addresses;
 use crate::problem::{Origin, Problem, Warning};
 use crate::settle::Loaded;
 
@@ -112,6 +113,13 @@ fn check_alone(loaded: &Loaded, problems: &mut Vec<Problem>) {
 
 fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let settings = &loaded.settings;
+    if let Some(address) = &settings.cluster.address
+        && Addresses::parse(address).is_none()
+    {
+        let reason = format!("{address} has a wildcard host, or a port outside 3 to 65534");
+        let hint = "use an address that peers can connect to, such as `10.0.0.7:7802`; the node also uses the two ports below it and the one above";
+        refuse(loaded, problems, ["cluster.address"; 2], (reason, hint));
+    }
     if settings.node.data.is_none() {
         let reason = "needs node.data, which is not set: a member's Raft log and votes must survive a restart";
         let hint =

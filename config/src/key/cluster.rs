@@ -22,6 +22,12 @@ pub(super) const KEYS: &[Key] = &[
         "Directory from `ultrakv certs node`; enables clustering and requires node.data."
     ),
     setting!(
+        "cluster.address",
+        Kind::Endpoint,
+        cluster.address,
+        "Host and port where peers reach this node; sets the defaults of node.name and of the main, admin and cluster listeners."
+    ),
+    setting!(
         "cluster.bind",
         Kind::Address,
         cluster.bind,

@@ -4,7 +4,7 @@
 
 use super::{Key, Meaning, PRESETS};
 use crate::plain::{ByteCount, Plain};
-use crate::settings::ModelSource;
+use crate::settings::{LogFormat, ModelSource};
 use crate::value::{Kind, Value};
 
 /// Twelve hours, the longest any limit waits.
@@ -12,6 +12,8 @@ const HALF_DAY_MS: u64 = 12 * 3_600 * 1_000;
 /// A petabyte: beyond any host.
 pub(super) const BYTES_MAX: u64 = 1 << 50;
 
+/// The value of `log.format` for JSON with ECS field names.
+const ECS: &str = "ecs";
 /// The spellings of a dtype.
 pub(super) const DTYPES: &[&str] = &["float32", "float16", "bfloat16"];
 /// The six documented strategies.
@@ -502,12 +504,30 @@ pub(super) const KEYS: &[Key] = &[
         service_doors.profiles,
         "Directory of YAML profiles that add or replace services; see docs/services.md."
     ),
-    setting!(
-        "log.format",
-        Kind::Choice(&["auto", "text", "json"]),
-        log.format,
-        "`text`, `json`, or `auto`: text on a terminal, otherwise JSON."
-    ),
+    Key {
+        path: "log.format",
+        kind: Kind::Choice(&["auto", "text", "json", ECS]),
+        doc: "`text`, `json`, `ecs` (JSON with Elastic Common Schema names), or `auto`: text on a terminal, otherwise JSON.",
+        meaning: Meaning::Setting {
+            get: |settings| {
+                if settings.log.ecs {
+                    Value::Text(ECS.to_owned())
+                } else {
+                    settings.log.format.to_value()
+                }
+            },
+            set: |settings, value| {
+                settings.log.ecs = matches!(value, Value::Text(text) if text == ECS);
+                settings.log.format = if settings.log.ecs {
+                    LogFormat::Json
+                } else {
+                    LogFormat::from_value(value)?
+                };
+                Some(())
+            },
+        },
+        secret: false,
+    },
     setting!(
         "log.level",
         Kind::Text,

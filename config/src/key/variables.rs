@@ -30,7 +30,8 @@ const NO_NEIGHBOUR: &str =
     "these services are built in; configure external ones under outbound.targets";
 const NO_REMOTE_MODEL: &str =
     "list remote model servers in model.servers, each with its own token file";
-const NO_GRAFANA: &str = "no dashboard is included; scrape /metrics with Prometheus";
+const NO_GRAFANA: &str =
+    "a node does not run Grafana; the `grafana` profile of docker-compose.yml does";
 const NO_PROMETHEUS_PORT: &str = "metrics are served on the admin listener (admin.bind)";
 const NO_UPLOAD: &str = "there are no file uploads; limits.body_bytes_max limits request bodies";
 const NO_COOKIES: &str = "cookies are not used; web pages send their token in a header";

@@ -504,12 +504,12 @@ fn files_that_cannot_be_read_say_why() {
 }
 
 #[test]
-fn the_production_file_loads_as_it_is_and_carries_every_documented_key() {
+fn every_key_of_the_original_system_is_accepted() {
     let path = PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/templates/kv_cache_production.yaml"
+        "/src/load/tests/original.yaml"
     ));
-    let text = std::fs::read_to_string(&path).expect("the template");
+    let text = std::fs::read_to_string(&path).expect("the file");
     let loaded = load(&Sources {
         files: vec![path],
         ..Sources::default()
@@ -525,21 +525,18 @@ fn the_production_file_loads_as_it_is_and_carries_every_documented_key() {
     );
     for key in crate::key::file_keys() {
         if let Some(word) = key.path.strip_prefix("kv_cache.") {
-            assert!(
-                text.contains(&format!("{word}: ")),
-                "the template carries {word}"
-            );
+            assert!(text.contains(&format!("{word}: ")), "the file lacks {word}");
         }
     }
 }
 
 #[test]
-fn the_production_environment_loads_as_it_is_and_carries_every_documented_variable() {
+fn every_variable_of_the_original_system_is_accepted() {
     let path = PathBuf::from(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/templates/production.env.template"
+        "/src/load/tests/original.env"
     ));
-    let text = std::fs::read_to_string(&path).expect("the template");
+    let text = std::fs::read_to_string(&path).expect("the file");
     let loaded = load(&Sources {
         env_files: vec![path],
         ..Sources::default()
@@ -553,7 +550,7 @@ fn the_production_environment_loads_as_it_is_and_carries_every_documented_variab
         let derived = ["KV_CACHE_MODE", "ULTRAKV_PRESET"].contains(&name);
         assert!(
             derived || text.contains(&format!("{name}=")),
-            "the template carries {name}"
+            "the file lacks {name}"
         );
     }
 }

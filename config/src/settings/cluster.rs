@@ -11,6 +11,8 @@ use crate::ports;
 pub struct ClusterSettings {
     /// The node's certificates, as `ultrakv certs node` writes them; the node is a cluster of one without them.
     pub certs: Option<PathBuf>,
+    /// The `host:port` where peers reach this node, from which the addresses of its listeners follow.
+    pub address: Option<String>,
     /// Where Raft, control messages and the mesh listen, over QUIC (UDP); port 0 lets the system choose.
     pub bind: SocketAddr,
     /// Where block bytes are asked for, over TCP; port 0 lets the system choose.
@@ -61,6 +63,7 @@ impl Default for ClusterSettings {
     fn default() -> Self {
         Self {
             certs: None,
+            address: None,
             bind: ports::loopback(ports::CLUSTER),
             bulk_bind: ports::loopback(ports::BULK),
             advertise: None,

@@ -30,7 +30,7 @@ struct Found<'a> {
 }
 
 fn check(arguments: &ConfigArguments) -> Result<(), Failure> {
-    let loaded = ultrakv_config::load(&settings::sources(&arguments.settings)?);
+    let loaded = settings::resolve(&settings::sources(&arguments.settings)?);
     let (problems, warnings) = match loaded {
         Ok(loaded) => files::check(&loaded),
         Err(ConfigError { problems, warnings }) => (problems, warnings),

@@ -221,3 +221,33 @@ fn a_list_is_written_in_yaml_in_a_variable_or_in_a_flag() {
         assert!(told.contains(reason), "{written}: {told}");
     }
 }
+
+#[test]
+fn listeners_follow_from_one_address_unless_they_are_set() {
+    let addresses = |pairs: &[(&str, &str)]| {
+        let settings = member(pairs).expect("valid").settings;
+        let (http, admin, cluster) = (settings.http.bind, settings.admin.bind, settings.cluster);
+        let advertised = [cluster.advertise, cluster.bulk_advertise].map(Option::unwrap);
+        let (bind, bulk, advertised) = (cluster.bind, cluster.bulk_bind, advertised.join(" "));
+        format!("{http} {admin} {bind} {bulk} {advertised}")
+    };
+    assert_eq!(
+        addresses(&[("cluster.address", "10.0.0.2:7822")]),
+        "127.0.0.1:7820 127.0.0.1:7821 10.0.0.2:7822 10.0.0.2:7823 10.0.0.2:7822 10.0.0.2:7823"
+    );
+    assert_eq!(
+        addresses(&[("cluster.address", "[::1]:12")]),
+        "[::1]:10 [::1]:11 [::1]:12 [::1]:13 [::1]:12 [::1]:13"
+    );
+    assert_eq!(
+        addresses(&[("cluster.address", "n:12"), ("http.bind", "127.0.0.1:80")]),
+        "127.0.0.1:80 127.0.0.1:11 0.0.0.0:12 0.0.0.0:13 n:12 n:13"
+    );
+    for wrong in ["0.0.0.0:7802", "n:2", "n:65535"] {
+        refused(
+            member(&[("cluster.address", wrong)]),
+            "cluster.address",
+            wrong,
+        );
+    }
+}
