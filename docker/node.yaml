@@ -8,6 +8,8 @@ services:
       context: ..
       dockerfile: docker/Dockerfile
       target: ${ULTRAKV_BUILD_TARGET:-node}
+      # Passed through from compose's environment, if set.
+      args: [BASE_IMAGE, RUST_IMAGE]
     # A node writes only to its volume and needs no capabilities.
     read_only: true
     cap_drop:

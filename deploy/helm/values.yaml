@@ -1,0 +1,55 @@
+# See docs/deployment.md, "Kubernetes".
+
+# Build docker/Dockerfile and push it to a registry that the cluster can reach.
+image: ultrakv:local
+imagePullSecrets: []
+
+replicas: 3
+
+# Secrets that you create. `ca` has the keys ca.pem and ca.key. `tokens` has the key tokens, and metrics-token for the
+# ServiceMonitor.
+secrets:
+  ca: ultrakv-ca
+  tokens: ultrakv-tokens
+
+# The nodes' settings file; see docs/configuration.md.
+settings:
+  cache: {bytes_max: 1GiB}
+  persistence: {enabled: true}
+  log: {format: ecs}
+  # Longer than Kubernetes takes to remove a stopping pod from its services.
+  limits: {shutdown_delay: 5s}
+
+# Also serve the six business services, on ports 8000 to 8005.
+businessServices: false
+
+# Further environment variables, as in a pod.
+env: []
+
+# Leave room for the model and for requests, beyond cache.bytes_max.
+resources:
+  requests: {cpu: "1", memory: 2Gi}
+  limits: {memory: 2Gi}
+
+# Each node's volume, for its metadata, its disk tier and downloaded models.
+storage:
+  size: 20Gi
+  className: ""
+
+gpu:
+  # NVIDIA GPUs for each node.
+  count: 0
+  runtimeClassName: ""
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  labels: {}
+
+# A rolling update waits this long after each pod is ready, for its slots to return.
+minReadySeconds: 30
+# Longer than limits.drain_timeout, limits.shutdown_timeout and 10 s together.
+terminationGracePeriodSeconds: 45
+
+nodeSelector: {}
+tolerations: []

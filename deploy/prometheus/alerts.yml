@@ -1,0 +1,75 @@
+# Alerts for the job `ultrakv`, which holds one cluster. The first group has the original system's names.
+groups:
+  - name: cache
+    rules:
+      - alert: SystemDown
+        expr: up{job="ultrakv"} == 0 or absent(up{job="ultrakv"})
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: A node cannot be scraped.}
+      - alert: CriticalLatency
+        expr: histogram_quantile(0.95, sum by (le) (rate(ultrakv_process_latency_seconds_bucket[5m]))) > 2
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: The P95 of inference requests is above 2 s.}
+      - alert: HighErrorRate
+        expr: sum(rate(system_errors_total[5m])) > 0.1
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: More than 0.1 inference requests per second fail.}
+      - alert: LowCacheHitRate
+        expr: sum(rate(kv_cache_requests_total{status="hit"}[5m])) / sum(rate(kv_cache_requests_total[5m])) < 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: Fewer than half of the inference requests hit the cache.}
+      # A full cache is normal, and matters only together with LowCacheHitRate.
+      - alert: HighMemoryUsage
+        expr: kv_cache_memory_usage_ratio > 0.9
+        for: 10m
+        labels: {severity: info}
+        annotations: {summary: A node uses more than 90 % of its budget.}
+      - alert: LowThroughput
+        expr: sum(rate(kv_cache_requests_total[5m])) < 20 and sum(ultrakv_generations_queued) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: Requests are queued while fewer than 20 per second complete.}
+      - alert: CacheWarmingRecommended
+        expr: ultrakv_uptime_seconds < 1800 and kv_cache_hit_rate < 0.3 and rate(kv_cache_cache_misses_total[5m]) > 0
+        for: 5m
+        labels: {severity: info}
+        annotations: {summary: A node that started recently misses most requests.}
+      # Silent until scheduled backups have been on for a day.
+      - alert: BackupPending
+        expr: >-
+          sum(increase(ultrakv_scheduled_backups_total{outcome="done"}[1d])) == 0
+          and count(ultrakv_scheduled_backups_total offset 1d)
+        labels: {severity: warning}
+        annotations: {summary: No scheduled backup succeeded in the last day.}
+
+  - name: cluster
+    rules:
+      # Service discovery drops a stopped replica, so SystemDown does not see it.
+      - alert: NodesMissing
+        expr: count(up{job="ultrakv"}) < max_over_time(count(up{job="ultrakv"})[1h:1m])
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: There are fewer nodes than in the last hour.}
+      - alert: NodeNotReady
+        expr: ultrakv_ready == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "A node is not ready; /readyz?verbose says why."}
+      - alert: NoLeader
+        expr: max(ultrakv_raft_is_leader) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "The cluster has no leader, so entries are unavailable."}
+      - alert: DiskTierFailing
+        expr: ultrakv_disk_ready == 0 or ultrakv_entry_log_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: A node cannot write to its disk.}
+      - alert: CertificateExpiring
+        expr: ultrakv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations: {summary: A certificate expires within 30 days.}

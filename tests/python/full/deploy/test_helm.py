@@ -1,0 +1,162 @@
+"""Lints the Helm chart, and runs its rendered pods as local processes. Needs `helm`.
+
+Each pod gets a loopback address in place of its host name and of 0.0.0.0, and a folder in place of each volume.
+"""
+
+import contextlib
+import http.client
+import json
+import os
+import pathlib
+import random
+import re
+import shutil
+import subprocess
+
+import clientlib
+import lib
+import pytest
+import yaml
+
+CHART = lib.ROOT / "deploy/helm"
+TOKEN = "a-token-of-the-tests-0001"
+EVERYTHING = ["businessServices=true", "serviceMonitor.enabled=true", "gpu.count=1", "gpu.runtimeClassName=nvidia"]
+
+
+def helm(*arguments, values=()):
+    program = shutil.which("helm") or pytest.skip("helm is not installed")
+    return lib.output(program, *arguments, CHART, *(f"--set={value}" for value in values))
+
+
+def render(*values):
+    documents = yaml.safe_load_all(helm("template", "--namespace", "ns", "kv", values=values))
+    return {(document["kind"], document["metadata"]["name"]): document for document in documents}
+
+
+def call(host, port, method, path, body=None):
+    """The status is 0 if the node did not respond."""
+    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection(host, port, timeout=30)) as connection:
+        connection.request(method, path, body, {"authorization": f"Bearer {TOKEN}"})
+        response = connection.getresponse()
+        return response.status, response.read()
+    return 0, b""
+
+
+class Pods:
+    def __init__(self, binary, folder, objects):
+        self.folder = folder
+        self.spec = objects["StatefulSet", "kv"]["spec"]["template"]["spec"]
+        self.network = f"127.{random.randrange(1, 255)}.{random.randrange(255)}."
+        self.path = f"{pathlib.Path(binary).resolve().parent}:{os.environ['PATH']}"
+        lib.output(binary, "certs", "init", "--out", folder / "ca", "--cluster", "helm")
+        self.files = {
+            "kv": objects["ConfigMap", "kv"]["data"],
+            "ultrakv-ca": {file.name: file.read_text() for file in (folder / "ca").iterdir()},
+            "ultrakv-tokens": {"tokens": f"*:write,admin:write {TOKEN}\n"},
+        }
+
+    def host(self, ordinal):
+        return f"{self.network}{int(ordinal) + 1}"
+
+    def create_volumes(self, home):
+        for volume in self.spec["volumes"]:
+            shutil.rmtree(home / volume["name"], ignore_errors=True)
+            (home / volume["name"]).mkdir(parents=True)
+            source = volume.get("secret", {}).get("secretName") or volume.get("configMap", {}).get("name")
+            for name, text in (self.files[source] if source else {}).items():
+                (home / volume["name"] / name).write_text(text)
+                (home / volume["name"] / name).chmod(0o440)
+
+    def command(self, container, ordinal):
+        pod = f"kv-{ordinal}"
+
+        def localize(text):
+            text = text.replace("$(POD)", pod).replace("0.0.0.0", self.host(ordinal))
+            for mount in container["volumeMounts"]:
+                text = text.replace(mount["mountPath"], str(self.folder / pod / mount["name"]))
+            return re.sub(r"kv-(\d+)\.kv-peers\.ns\.svc", lambda match: self.host(match[1]), text)
+
+        env = {variable["name"]: localize(variable.get("value", pod)) for variable in container["env"]}
+        return [localize(word) for word in container["command"] + container.get("args", [])], env | {"PATH": self.path}
+
+    @contextlib.contextmanager
+    def run(self, ordinal):
+        self.create_volumes(self.folder / f"kv-{ordinal}")
+        command, env = self.command(*self.spec["initContainers"], ordinal)
+        subprocess.run(command, env=env, check=True)
+        command, env = self.command(*self.spec["containers"], ordinal)
+        process = subprocess.Popen(command, env=env, cwd=self.folder)
+        try:
+            yield
+        finally:
+            process.terminate()
+            try:
+                assert process.wait(self.spec["terminationGracePeriodSeconds"]) == 0
+            finally:
+                process.kill()
+
+    def await_probes(self, ordinal):
+        (container,) = self.spec["containers"]
+        ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+        for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
+            probe = container[kind]["httpGet"]
+            request = self.host(ordinal), ports[probe["port"]], "GET", probe["path"]
+            clientlib.wait_until(lambda request=request: call(*request)[0] == 200, kind, 300)
+
+    def await_members(self, count):
+        """Returns the ids by name once the slots have settled on this many members."""
+
+        def members():
+            status, body = call(self.host(0), 7801, "GET", "/v1/cluster/layout")
+            layout = json.loads(body) if status == 200 else {"nodes": []}
+            owners = {node["name"]: node["node_id"] for node in layout["nodes"] if node["state"] == "up" and node["owned"]}
+            return len(owners) == len(layout["nodes"]) == count and not layout["unsettled"] and owners
+
+        for ordinal in range(count):
+            self.await_probes(ordinal)
+        return clientlib.wait_until(members, "the slots to settle", 600)
+
+
+@pytest.mark.parametrize("values", [[], EVERYTHING])
+def test_lint(values):
+    helm("lint", "--strict", values=values)
+
+
+def test_the_objects_refer_to_each_other():
+    objects = render(*EVERYTHING)
+    stateful_set, peers = objects["StatefulSet", "kv"]["spec"], objects["Service", "kv-peers"]
+    labels, (container,) = stateful_set["template"]["metadata"]["labels"], stateful_set["template"]["spec"]["containers"]
+    assert stateful_set["serviceName"] == peers["metadata"]["name"]
+    assert peers["spec"]["selector"] == objects["Service", "kv"]["spec"]["selector"] == labels
+    assert objects["PodDisruptionBudget", "kv"]["spec"]["selector"]["matchLabels"] == labels
+    monitor = objects["ServiceMonitor", "kv"]["spec"]
+    assert monitor["selector"]["matchLabels"] == peers["metadata"]["labels"]
+    assert monitor["endpoints"][0]["port"] in [port["name"] for port in peers["spec"]["ports"]]
+    assert container["resources"]["limits"] == {"memory": "2Gi", "nvidia.com/gpu": 1}
+    assert not [mount for mount in container["volumeMounts"] if mount["name"].startswith("ca")]
+
+
+def test_three_pods_form_a_cluster_and_a_replaced_pod_is_the_same_member(binary, tmp_path):
+    timeouts = [f"settings.cluster.{key}={value}" for key, value in clientlib.PATIENT_CLUSTER.items()]
+    pods = Pods(binary, tmp_path, render(*timeouts))
+    with pods.run(1), pods.run(2):
+        with pods.run(0):
+            members = pods.await_members(3)
+            assert sorted(members) == ["kv-0", "kv-1", "kv-2"]
+            assert json.loads(call(pods.host(0), 7801, "GET", "/readyz?verbose")[1])["warnings"] == []
+            assert call(pods.host(0), 7800, "PUT", "/v1/kv/entries/key", b"value")[0] in (200, 201)
+        assert call(pods.host(1), 7800, "GET", "/v1/kv/entries/key") == (200, b"value")
+        # The founder also loses its volume.
+        shutil.rmtree(tmp_path / "kv-0")
+        with pods.run(0):
+            assert pods.await_members(3) == members
+            assert call(pods.host(0), 7800, "GET", "/v1/kv/entries/key") == (200, b"value")
+
+
+def test_one_pod_starts_with_every_option(binary, tmp_path):
+    objects = render("replicas=1", *EVERYTHING)
+    pods = Pods(binary, tmp_path, objects)
+    with pods.run(0):
+        pods.await_members(1)
+        for port in objects["Service", "kv"]["spec"]["ports"]:
+            assert call(pods.host(0), port["port"], "GET", "/health")[0] == 200

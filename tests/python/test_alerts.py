@@ -1,0 +1,72 @@
+"""Each alert fires on its symptom, and none fires on a healthy node, according to `promtool test rules`."""
+
+import shutil
+import subprocess
+
+import lib
+import pytest
+import yaml
+
+RULES = lib.ROOT / "deploy/prometheus/alerts.yml"
+# In promtool's notation, one sample a minute for 25 hours.
+N = 1500
+HEALTHY = {
+    'up{job="ultrakv",instance="a"}': f"1x{N}",
+    'up{job="ultrakv",instance="b"}': f"1x{N}",
+    'ultrakv_process_latency_seconds_bucket{le="1"}': f"0+600x{N}",
+    'ultrakv_process_latency_seconds_bucket{le="5"}': f"0+600x{N}",
+    'ultrakv_process_latency_seconds_bucket{le="+Inf"}': f"0+600x{N}",
+    "system_errors_total": f"0+1x{N}",
+    'kv_cache_requests_total{status="hit"}': f"0+480x{N}",
+    'kv_cache_requests_total{status="miss"}': f"0+120x{N}",
+    "kv_cache_cache_misses_total": f"0+120x{N}",
+    "kv_cache_hit_rate": f"0.8x{N}",
+    "kv_cache_memory_usage_ratio": f"0.8x{N}",
+    "ultrakv_generations_queued": f"0x{N}",
+    "ultrakv_uptime_seconds": f"0+60x{N}",
+    'ultrakv_scheduled_backups_total{outcome="done"}': f"0x360 1x{N}",
+    "ultrakv_ready": f"1x{N}",
+    "ultrakv_raft_is_leader": f"1x{N}",
+    "ultrakv_disk_ready": f"1x{N}",
+    "ultrakv_entry_log_ready": f"1x{N}",
+    "ultrakv_certificate_expiry_timestamp_seconds": f"{365 * 86400}x{N}",
+}
+# The alert, the minute at which it alone fires, and the series that differs from a healthy node's.
+SYMPTOMS = [
+    ("SystemDown", 2, 'up{job="ultrakv",instance="b"}', "0x30"),
+    ("CriticalLatency", 10, 'ultrakv_process_latency_seconds_bucket{le="1"}', "0+60x30"),
+    ("HighErrorRate", 10, "system_errors_total", "0+12x30"),
+    ("LowCacheHitRate", 20, 'kv_cache_requests_total{status="hit"}', "0+100x30"),
+    ("HighMemoryUsage", 11, "kv_cache_memory_usage_ratio", "0.95x30"),
+    ("LowThroughput", 20, "ultrakv_generations_queued", "3x30"),
+    ("CacheWarmingRecommended", 10, "kv_cache_hit_rate", "0.1x30"),
+    ("BackupPending", N, 'ultrakv_scheduled_backups_total{outcome="done"}', f"0x{N}"),
+    ("NodesMissing", 15, 'up{job="ultrakv",instance="b"}', "1x5 stale"),
+    ("NodeNotReady", 6, "ultrakv_ready", "0x30"),
+    ("NoLeader", 2, "ultrakv_raft_is_leader", "0x30"),
+    ("DiskTierFailing", 11, "ultrakv_disk_ready", "0x30"),
+    ("DiskTierFailing", 11, "ultrakv_entry_log_ready", "0x30"),
+    ("CertificateExpiring", 1, "ultrakv_certificate_expiry_timestamp_seconds", f"{29 * 86400}x30"),
+]
+
+
+def case(series, minutes, alerts):
+    firing = [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in alerts]
+    query = 'count by (alertname) (ALERTS{alertstate="firing"})'
+    return {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [{"expr": query, "eval_time": f"{minute}m", "exp_samples": firing} for minute in minutes],
+    }
+
+
+def test_each_alert_fires_on_its_symptom_alone(tmp_path):
+    promtool = shutil.which("promtool") or pytest.skip("promtool is not installed")
+    alerts = {rule["alert"] for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]}
+    assert alerts == {alert for alert, *_ in SYMPTOMS}
+    cases = [case(HEALTHY | {name: values}, [minute], [alert]) for alert, minute, name, values in SYMPTOMS]
+    cases.append(case(HEALTHY, [20, N], []))
+    tests = tmp_path / "tests.yml"
+    tests.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": cases}))
+    result = subprocess.run([promtool, "test", "rules", tests], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
