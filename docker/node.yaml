@@ -8,8 +8,9 @@ services:
       context: ..
       dockerfile: docker/Dockerfile
       target: ${ULTRAKV_BUILD_TARGET:-node}
-      # Passed through from compose's environment, if set.
-      args: [BASE_IMAGE, RUST_IMAGE]
+      # The Dockerfile's default, repeated because docker-compose 1.29 cannot leave a listed argument unset.
+      args:
+        BASE_IMAGE: ${BASE_IMAGE:-debian:bookworm-slim}
     # A node writes only to its volume and needs no capabilities.
     read_only: true
     cap_drop:
