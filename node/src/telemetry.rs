@@ -1,6 +1,7 @@
 //! Sets up logging to stderr and the metrics recorder behind `/metrics`.
 
 mod ecs;
+mod span_fields;
 
 use std::io::{self, IsTerminal as _};
 
@@ -68,7 +69,9 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
         base.with(Layer::new().with_writer(io::stderr).with_ansi(ansi))
             .try_init()
     } else if settings.ecs {
-        let layer = Layer::new().json().event_format(ecs::Ecs);
+        let layer = Layer::new()
+            .fmt_fields(span_fields::SpanFields)
+            .event_format(ecs::Ecs);
         base.with(layer.with_writer(io::stderr)).try_init()
     } else {
         base.with(
@@ -76,6 +79,7 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
                 .json()
                 .flatten_event(true)
                 .with_span_list(false)
+                .fmt_fields(span_fields::SpanFields)
                 .with_writer(io::stderr),
         )
         .try_init()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Shard;
 use crate::effect::Effect;
-use crate::entry::{Entry, EntryBox, EntryFull, EntryId, EntryPage, charge};
+use crate::entry::{Entry, EntryBox, EntryFull, EntryId, EntryPage, charge, hash};
 use crate::time::Now;
 
 /// A shard's entries, for as long as one turn takes. Every write leaves the shard within its budget, as every event does; what it
@@ -35,6 +35,16 @@ impl EntryTable<'_> {
         entries.get(id).cloned()
     }
 
+    /// What [`Self::prefetch`] takes for a key.
+    pub fn hash(at: EntryBox, key: &[u8]) -> u64 {
+        hash(at, key)
+    }
+
+    /// Starts loading several entries into the processor's caches, which is faster than one after the other.
+    pub fn prefetch(&self, hashes: &[u64]) {
+        self.shard.entries.prefetch(hashes);
+    }
+
     /// Stores an entry, in the place of what the key held. Cached entries give way for the quota, then blocks for the whole.
     ///
     /// # Errors
@@ -51,12 +61,13 @@ impl EntryTable<'_> {
         if !shard.make_entry_room(bytes, replaced) {
             return Err(EntryFull);
         }
-        if let Some(replaced) = replaced {
-            shard.drop_entry(replaced);
+        let freed = replaced.map_or(0, |id| shard.entries.bytes_of(id));
+        shard.usage.bytes = shard.usage.bytes - freed + bytes;
+        shard.usage.entry_bytes = shard.usage.entry_bytes - freed + bytes;
+        match replaced {
+            Some(id) => shard.entries.replace(id, entry),
+            None => shard.entries.insert(at, key, entry),
         }
-        shard.usage.bytes += bytes;
-        shard.usage.entry_bytes += bytes;
-        shard.entries.insert(at, key, entry);
         self.settle();
         Ok(())
     }

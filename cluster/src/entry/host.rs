@@ -19,6 +19,7 @@ mod extension;
 mod log;
 mod note;
 mod pace;
+mod replicas;
 mod replies;
 mod round_robin;
 mod slot_states;
@@ -33,6 +34,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use self::log::EntryLog;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+pub(super) use extension::direct::Direct;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
 pub(super) use extension::scan::{Names, SLOT_SHIFT, Scan};
 use extension::{ExtensionMsg, ShardExtension};
@@ -134,7 +136,7 @@ pub(super) struct Shared {
     pub(super) resp_address: Mutex<Option<SocketAddr>>,
     log: OnceLock<Arc<EntryLog>>,
     /// The shard of each slot.
-    shards: Vec<usize>,
+    shards: Vec<u16>,
     ports: Vec<GuestPort>,
     lives: watch::Sender<Vec<Option<BootId>>>,
 }
@@ -154,8 +156,8 @@ impl EntryHost {
     pub fn new(plan: HostPlan, links: HostLinks) -> Self {
         telemetry::describe();
         let cache = &links.cache;
-        let shards: Vec<usize> = (0..SLOT_COUNT)
-            .map(|slot| cache.box_shard(EntryBox(slot)))
+        let shards: Vec<u16> = (0..SLOT_COUNT)
+            .map(|slot| u16::try_from(cache.box_shard(EntryBox(slot))).unwrap_or(u16::MAX))
             .collect();
         let ports: Vec<GuestPort> = (0..cache.shards())
             .filter_map(|shard| cache.guest(shard))
@@ -250,7 +252,7 @@ impl EntryHost {
         let shared = &self.shared;
         let mut by_shard: Vec<Vec<note::Note>> = vec![Vec::new(); shared.ports.len()];
         for note in notes {
-            let shard = shared.shards.get(usize::from(note.slot)).copied();
+            let shard = shared.shard_of(note.slot);
             if let Some(list) = shard.and_then(|shard| by_shard.get_mut(shard)) {
                 list.push(note);
             }
@@ -278,7 +280,7 @@ impl std::fmt::Debug for EntryHost {
 
 impl Shared {
     fn shard_of(&self, slot: u16) -> Option<usize> {
-        self.shards.get(usize::from(slot)).copied()
+        self.shards.get(usize::from(slot)).copied().map(usize::from)
     }
 
     /// The slots that live in a shard.
