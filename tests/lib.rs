@@ -305,7 +305,7 @@ pub struct Said {
 pub fn without_own_variables(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
-        if text.starts_with("KV_CACHE_") || text.starts_with("ULTRAKV_") {
+        if text.starts_with("KV_CACHE_") || text.starts_with("ULTRAKV_") || text == "DATABASE_URL" {
             command.env_remove(&name);
         }
     }

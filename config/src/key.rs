@@ -4,6 +4,7 @@
 
 mod backup;
 mod cluster;
+mod database;
 mod documented;
 mod doors;
 mod ours;
@@ -12,6 +13,7 @@ mod service;
 mod target;
 mod variables;
 
+pub(crate) use database::DATABASE_URL;
 pub(crate) use target::{TARGET_KEYS, TARGETS_PATH, TargetKey, find as find_target_word};
 
 use crate::settings::Settings;
@@ -90,6 +92,7 @@ pub(crate) fn file_keys() -> impl Iterator<Item = &'static Key> {
         .chain(cluster::KEYS)
         .chain(persistence::KEYS)
         .chain(backup::KEYS)
+        .chain(database::KEYS)
         .chain(documented::KEYS)
 }
 
@@ -101,6 +104,7 @@ pub(crate) fn settings() -> impl Iterator<Item = &'static Key> {
         .chain(cluster::KEYS)
         .chain(persistence::KEYS)
         .chain(backup::KEYS)
+        .chain(database::KEYS)
         .filter(|key| matches!(key.meaning, Meaning::Setting { .. }))
 }
 

@@ -38,11 +38,12 @@ pub use profile::{Field, FieldKind, Fields, Keep, Method, Mount, Profile, Route,
 pub use schema::schema;
 pub use settings::{
     ADMIN_SERVICE, AuditSettings, AuthSettings, BackupSettings, BinarySettings, BlockEncoding,
-    CacheSettings, ClusterSettings, DEFAULT_SERVICE, Devices, DoorSettings, ERROR_PPM_DEFAULT,
-    EncodingSettings, KvDtype, LimitSettings, LogFormat, LogSettings, ModelSettings, ModelSource,
-    NodeSettings, OutboundSettings, PersistenceSettings, ProcessSettings, RespSettings, Rung,
-    ServiceDoorSettings, ServiceSettings, ServiceStorage, Settings, Strategy, StrategyOptions,
-    TargetSettings, TlsSettings, WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
+    CacheSettings, ClusterSettings, DEFAULT_SERVICE, DatabaseSettings, DatabaseUrl, Devices,
+    DoorSettings, ERROR_PPM_DEFAULT, EncodingSettings, KvDtype, LimitSettings, LogFormat,
+    LogSettings, ModelSettings, ModelSource, NodeSettings, OutboundSettings, PersistenceSettings,
+    ProcessSettings, RespSettings, Rung, ServiceDoorSettings, ServiceSettings, ServiceStorage,
+    Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings, WAIT_MAX_DEFAULT,
+    WEIGHT_DEFAULT,
 };
 pub use settle::{Loaded, ShapeHints};
 pub use show::{Effective, effective, to_yaml};

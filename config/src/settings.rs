@@ -13,6 +13,7 @@ use crate::value::Rate;
 
 mod backup;
 mod cluster;
+mod database;
 mod doors;
 mod encoding;
 mod options;
@@ -22,6 +23,7 @@ mod service;
 
 pub use backup::BackupSettings;
 pub use cluster::ClusterSettings;
+pub use database::{DatabaseSettings, DatabaseUrl};
 pub use doors::{
     AuditSettings, AuthSettings, BinarySettings, DoorSettings, RespSettings, TlsSettings,
 };
@@ -69,6 +71,8 @@ pub struct Settings {
     pub persistence: PersistenceSettings,
     /// Backups.
     pub backup: BackupSettings,
+    /// The database for usage and audit records.
+    pub database: DatabaseSettings,
     /// Which model answers.
     pub model: ModelSettings,
     /// How requests are run.
@@ -390,6 +394,7 @@ impl Default for Settings {
             resp: RespSettings::default(),
             persistence: PersistenceSettings::default(),
             backup: BackupSettings::default(),
+            database: DatabaseSettings::default(),
             cluster: ClusterSettings::default(),
             cache: CacheSettings::default(),
             model: ModelSettings::default(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::key::{self, Meaning, PRESETS};
 use crate::preset;
 use crate::problem::{ConfigError, Origin, Problem, Warning};
-use crate::settings::Settings;
+use crate::settings::{DatabaseUrl, Settings};
 use crate::source::{Given, Heard, Layer, Named, Place, Target};
 use crate::value::Value;
 
@@ -91,7 +91,7 @@ fn refuse_conflicts(heard: &mut Heard) {
             code: "config.conflict",
             key: given.written.clone(),
             origin: given.origin.clone(),
-            given: given.value.text(),
+            given: given.value.text().filter(|_| !given.target.secret()),
             reason: format!(
                 "conflicts with {} ({}); both set {}",
                 earlier.written,
@@ -252,6 +252,16 @@ fn warn(given: &Given) -> Option<Warning> {
             format!("is not implemented: {instead}"),
             None,
         ),
+        Meaning::Setting { .. } if key.path == key::DATABASE_URL => {
+            if DatabaseUrl::new(&given.value.text()?).is_some() {
+                return None;
+            }
+            (
+                "config.not_yet",
+                "is ignored: only PostgreSQL is supported".to_owned(),
+                Some("write postgresql://USER:PASSWORD@HOST/DATABASE".to_owned()),
+            )
+        }
         Meaning::Always {
             only: Some(only),
             because,

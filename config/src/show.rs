@@ -1,6 +1,6 @@
 //! Lists the effective settings, each with its value and origin.
 //!
-//! The list contains no secrets: none of our settings is one, and the values of the original system's secrets are discarded.
+//! The list contains no secrets: `database.url` is hidden, and the values of the original system's other secrets are discarded.
 
 use std::fmt::Write as _;
 

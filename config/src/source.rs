@@ -152,7 +152,7 @@ impl Target {
         }
     }
 
-    fn secret(&self) -> bool {
+    pub(crate) fn secret(&self) -> bool {
         matches!(self.named, Named::Key(Key { secret: true, .. }))
     }
 }

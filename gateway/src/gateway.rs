@@ -52,6 +52,7 @@ use crate::admin::quotas;
 use crate::backup::operation::Backups;
 use crate::backup::schedule;
 use crate::certificates::Certificates;
+use crate::database::{self, Database};
 use crate::embedded::EmbeddedBackend;
 use crate::routes::Routes;
 use crate::state::AppState;
@@ -107,6 +108,7 @@ pub struct Gateway {
     draining: CancellationToken,
     upkeep: JoinHandle<()>,
     writing: Option<Writing>,
+    database: Option<Database>,
     clock: Clock,
 }
 
@@ -337,10 +339,12 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         connections,
     } = held;
     warnings.extend(found);
-    let (audit, writing) = Audit::open(&settings.audit).map_err(|source| StartError::Audit {
-        path: settings.audit.file.clone().unwrap_or_default(),
-        source,
-    })?;
+    let (mut audit, writing) =
+        Audit::open(&settings.audit).map_err(|source| StartError::Audit {
+            path: settings.audit.file.clone().unwrap_or_default(),
+            source,
+        })?;
+    let records = database::subscribe(&settings, &mut audit);
     let clock = node.clock().clone();
     let seed = node.entropy().draw().map_or(0, u64::from_le_bytes);
     let access = access
@@ -400,6 +404,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         catalogue,
         stats: stats.clone(),
     };
+    let database = Database::start(&settings, records, processor.services(), &clock);
     let backups = Backups::new(cluster.clone(), Arc::clone(&settings));
     schedule::start(backups.clone(), draining.clone());
     let app = AppState {
@@ -470,6 +475,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         draining,
         upkeep: tokio::spawn(keep_up(recorded)),
         writing,
+        database,
         clock,
     })
 }
@@ -525,6 +531,9 @@ impl Gateway {
         }
         self.admin.close(ADMIN_CLOSE_TIME).await;
         self.upkeep.abort();
+        if let Some(database) = self.database {
+            database.stop().await;
+        }
         if let Some(writing) = self.writing {
             writing.end().await;
         }

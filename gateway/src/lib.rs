@@ -6,6 +6,7 @@
 mod admin;
 pub mod backup;
 mod certificates;
+mod database;
 mod embedded;
 mod gateway;
 mod routes;

@@ -2,8 +2,8 @@
 //! the page shows.
 //!
 //! In expected output, `...` matches any text within a line or, on its own line, any lines. A command that would start a node
-//! only has its settings checked, because one is already running. `docker::services` runs those that need Docker. Both
-//! languages must show the same blocks.
+//! only has its settings checked, because one is already running. `tests/show/faq` runs everything on a fresh clone, also
+//! the blocks that need Docker. Both languages must show the same blocks and link the same pages.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -28,7 +28,7 @@ const SERVICES: [&str; 6] = [
 /// The port of the first.
 const FIRST_PORT: u16 = 8000;
 /// What the commands use of the tree.
-const USED: [&str; 3] = ["config", "docker", "python"];
+const USED: [&str; 3] = ["bulk", "config", "python"];
 /// Seconds that a block may take.
 const WITHIN: &str = "180";
 /// What stands for anything.
@@ -48,7 +48,7 @@ fn root() -> PathBuf {
 }
 
 fn page(name: &str) -> String {
-    fs::read_to_string(root().join("docs").join(name)).expect("a page of the book")
+    fs::read_to_string(root().join("docs").join(name)).expect(name)
 }
 
 fn blocks(page: &str) -> Vec<Block> {
@@ -102,6 +102,29 @@ fn both_languages_answer_every_question_with_the_same_commands() {
 }
 
 #[test]
+fn both_languages_link_the_same_pages_and_each_exists() {
+    let [english, spanish] = PAGES.map(page);
+    let links = |page: &str| -> Vec<String> {
+        let starts = page.split("](").skip(1);
+        let targets = starts.filter_map(|rest| Some(rest.split_once(')')?.0));
+        let others = targets.filter(|target| !PAGES.contains(target));
+        others.map(str::to_owned).collect()
+    };
+    assert_eq!(links(&english), links(&spanish));
+    for link in links(&english) {
+        let (file, anchor) = link.split_once('#').unwrap_or((link.as_str(), ""));
+        let text = page(file);
+        let mut headings = text.lines().filter(|line| line.starts_with('#'));
+        let is_named = |heading: &str| {
+            let title = heading.trim_start_matches('#').trim().to_lowercase();
+            let title = title.replace(' ', "-");
+            title.replace(|it: char| !it.is_alphanumeric() && it != '-', "") == anchor
+        };
+        assert!(anchor.is_empty() || headings.any(is_named), "{link}");
+    }
+}
+
+#[test]
 fn every_command_and_snippet_of_the_faq_does_what_it_shows() {
     let packages = "import hatchling, pytest, pytest_asyncio";
     let peers = [
@@ -145,15 +168,14 @@ struct Desk {
 impl Desk {
     fn new(python: String) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
-        let link = |from: PathBuf, name: &str| {
-            let from = from.canonicalize().expect("it exists");
-            symlink(from, folder.path().join(name)).expect("a link");
-        };
-        for name in USED {
-            link(root().join(name), name);
-        }
+        // A copy, because the commands write into it.
+        let mut copy = Command::new("cp");
+        copy.arg("-R").args(USED.map(|name| root().join(name)));
+        assert!(copy.arg(folder.path()).status().expect("cp runs").success());
         fs::create_dir(folder.path().join("bin")).expect("a folder");
-        link(binary().expect("a binary"), "bin/ultrakv");
+        let program = binary().expect("a binary").canonicalize();
+        let link = folder.path().join("bin/ultrakv");
+        symlink(program.expect("it exists"), link).expect("a link");
         let ports = SERVICES.map(|name| format!("  {name}: {{port: 0}}\n"));
         let config = format!(
             "service_doors: {{open: true}}\nservices:\n{}",
@@ -234,19 +256,20 @@ impl Desk {
             "'{}' -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation --target site",
             self.python
         );
-        let health = format!("docker/health {}", self.doors().join(" "));
         self.placed(text)
             .replace("ultrakv start", "ultrakv config check")
             .replace("pip install", &install)
-            .replace("docker/health", &health)
+            .replace("python bulk/", &format!("'{}' bulk/", self.python))
+            .replace("monitor --dashboard", "monitor --dashboard --count 1")
     }
 }
 
 /// Whether other tests run a block: those with a container engine, and cargo itself. Whatever it names must be there.
 fn is_for_others(text: &str) -> bool {
     let words = || text.split(['=', ' ', '\n']);
-    let in_containers = text.contains("docker compose") || text.contains("docker/setup");
-    for file in words().filter(|word| in_containers && word.starts_with("docker/")) {
+    let is_script = |word: &&str| word.starts_with("./scripts/");
+    let in_containers = words().any(|word| word.starts_with("docker") || is_script(&word));
+    for file in words().filter(is_script) {
         assert!(root().join(file).is_file(), "{file}");
     }
     let is_cargo = text.starts_with("cargo run ");

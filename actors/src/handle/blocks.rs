@@ -342,6 +342,25 @@ impl CacheHandle {
         self.remove_anywhere(addresses, deadline).await
     }
 
+    /// Drops these blocks from host memory, in order, and returns those that it dropped. Like a policy, it skips blocks that are
+    /// hard-pinned, leased or have successors. Copies in other tiers stay.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::remove`].
+    pub async fn evict_chosen(
+        &self,
+        keys: &[BlockKey],
+        deadline: Deadline,
+    ) -> Result<Vec<BlockKey>, RequestError> {
+        // A key alone does not say which shard holds its block.
+        let asks = self.inner.shards.iter().map(|shard| async move {
+            let permit = shard.gate.order()?;
+            let evicted = shard.ask(&permit, keys.to_vec(), deadline, ShardMsg::EvictChosen);
+            evicted.await
+        });
+        Ok(try_join_all(asks).await?.concat())
+    }
+
     /// As [`CacheHandle::remove`], for a caller that does not know their domains.
     ///
     /// # Errors

@@ -119,6 +119,7 @@ impl Actor for ShardActor {
                 }
             }),
             ShardMsg::Remove(ask) => answer(state, ask, remove),
+            ShardMsg::EvictChosen(ask) => answer(state, ask, evict_chosen),
             ShardMsg::Purge(ask) => answer(state, ask, |state, arena| {
                 match state.ask(|ticket| Event::Purge { ticket, arena }) {
                     Effect::Purged { blocks, .. } => ArenaPurge { blocks },
@@ -261,6 +262,19 @@ fn remove(state: &mut ShardState, keys: Vec<BlockKey>) -> u32 {
         Effect::Removed { blocks, .. } => blocks + only_outside,
         other => not_an_answer(&other),
     }
+}
+
+fn evict_chosen(state: &mut ShardState, mut keys: Vec<BlockKey>) -> Vec<BlockKey> {
+    keys.retain(|key| {
+        let standing = state.shard.explain(key);
+        let is_evictable = standing.is_some_and(|it| it.explanation.can_go && it.leases == 0);
+        if is_evictable {
+            let keys = vec![*key];
+            let _removed = state.ask(|ticket| Event::Remove { ticket, keys });
+        }
+        is_evictable
+    });
+    keys
 }
 
 fn holds(state: &ShardState, condition: Condition) -> bool {

@@ -68,6 +68,8 @@ pub(crate) enum ShardMsg {
     Pin(Ask<(Vec<BlockKey>, Pin), Vec<PinOutcome>>),
     /// Drop blocks.
     Remove(Ask<Vec<BlockKey>, u32>),
+    /// Drop those of these blocks from memory that the policy may evict; answers which.
+    EvictChosen(Ask<Vec<BlockKey>, Vec<BlockKey>>),
     /// Drop a domain. From the membership actor, which asks for one at a time.
     Purge(Ask<ArenaId, ArenaPurge>),
     /// There is something in the guest's inbox, or to look at. At most one at a time.

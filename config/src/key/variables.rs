@@ -1,11 +1,11 @@
 //! Environment variables of the original system that are not just a file key in upper case.
 //!
-//! The original template covers a whole deployment, including a database, mail and other services. Variables for features that
+//! The original template covers a whole deployment, including Redis, mail and other services. Variables for features that
 //! this node lacks are accepted with a warning.
 
 use std::time::Duration;
 
-use super::{Key, Meaning, alias, always, backup, not_yet};
+use super::{DATABASE_URL, Key, Meaning, alias, always, backup, not_yet};
 use crate::value::{Kind, Value};
 
 /// Documented names for keys of the table.
@@ -16,6 +16,7 @@ pub(super) const ALIASES: &[(&str, &str)] = &[
     ("KV_CACHE_SIZE", "kv_cache.cache_size"),
     ("ULTRAKV_PRESET", "preset"),
     ("CORS_ORIGINS", "http.cors_origins"),
+    ("DATABASE_URL", DATABASE_URL),
 ];
 
 const NO_LABEL: &str =
@@ -24,7 +25,8 @@ const OWN_KEY: &str = "sessions are signed with a key that the cluster generates
 const SIGNERS: &str = "each signer has its own secret, in auth.signer_file";
 const ONE_HOUR: &str = "a token from /api/v1/auth/login is valid for one hour";
 const KEY_DECIDES: &str = "a JWT is verified with the algorithm of its key";
-const NO_DATABASE: &str = "no database is used; the node holds all state";
+const NO_POOL: &str = "each node uses one database connection";
+const NO_ECHO: &str = "statements are not logged; use the server's log_statement";
 const NO_REDIS: &str = "Redis is not used; the node holds all state";
 const NO_NEIGHBOUR: &str =
     "these services are built in; configure external ones under outbound.targets";
@@ -105,10 +107,9 @@ pub(super) const KEYS: &[Key] = &[
     secret("HMAC_SECRET", SIGNERS),
     not_yet("ACCESS_TOKEN_EXPIRE_MINUTES", COUNT, ONE_HOUR),
     not_yet("ALGORITHM", Kind::Text, KEY_DECIDES),
-    secret("DATABASE_URL", NO_DATABASE),
-    not_yet("DATABASE_ECHO", Kind::Flag, NO_DATABASE),
-    not_yet("DATABASE_POOL_SIZE", COUNT, NO_DATABASE),
-    not_yet("DATABASE_MAX_OVERFLOW", COUNT, NO_DATABASE),
+    not_yet("DATABASE_ECHO", Kind::Flag, NO_ECHO),
+    not_yet("DATABASE_POOL_SIZE", COUNT, NO_POOL),
+    not_yet("DATABASE_MAX_OVERFLOW", COUNT, NO_POOL),
     secret("REDIS_URL", NO_REDIS),
     not_yet("REDIS_ENABLED", Kind::Flag, NO_REDIS),
     not_yet(

@@ -1,6 +1,7 @@
 //! End-to-end tests of loading: inputs against the resulting settings, and invalid inputs against their error messages.
 
 mod book;
+mod database;
 mod saved;
 mod services;
 
@@ -428,7 +429,7 @@ fn variables_of_kubernetes_and_of_others_are_passed_over() {
 #[test]
 fn what_does_nothing_yet_is_a_warning_that_says_what_happens() {
     let env = [
-        ("DATABASE_URL", "postgresql://u:hunter2@db/x"),
+        ("DATABASE_URL", "mysql://u:hunter2@db/x"),
         ("KV_CACHE_COMPRESSION", "true"),
         ("BACKUP_ENABLED", "false"),
     ];

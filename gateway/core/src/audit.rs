@@ -23,6 +23,9 @@ const LOGGED_MAX: u32 = 100;
 /// How long a stopping node waits for them.
 const END_WITHIN: Duration = Duration::from_secs(1);
 
+/// Counter of records that did not reach the database. Labels: `kind`.
+pub const DATABASE_LOST: &str = "ultrakv_database_lost_total";
+
 /// One line.
 #[derive(Debug, Serialize)]
 pub(crate) struct Record<'r> {
@@ -59,6 +62,8 @@ pub(crate) struct Record<'r> {
 pub struct Audit {
     /// None: into the log.
     file: Option<mpsc::Sender<Vec<u8>>>,
+    /// Receives a copy of each line.
+    database: Option<mpsc::Sender<String>>,
     recent: Arc<Recent>,
 }
 
@@ -112,11 +117,25 @@ impl Audit {
         Ok((audit, Some(Writing(writing))))
     }
 
+    /// Returns a queue that receives a copy of each line, also from clones made afterwards. Lines beyond `waiting_max` are
+    /// dropped and counted.
+    pub fn copy_for_database(&mut self, waiting_max: usize) -> mpsc::Receiver<String> {
+        let (lines, waiting) = mpsc::channel(waiting_max.max(1));
+        self.database = Some(lines);
+        waiting
+    }
+
     /// Says it.
     pub(crate) fn say(&self, record: &Record<'_>) {
         let Ok(mut line) = serde_json::to_vec(record) else {
             return;
         };
+        if let Some(database) = &self.database {
+            let copy = String::from_utf8_lossy(&line).into_owned();
+            if database.try_send(copy).is_err() {
+                metrics::counter!(DATABASE_LOST, "kind" => "audit").increment(1);
+            }
+        }
         let Some(file) = &self.file else {
             if self.recent.has_room(record.at_unix_ms / 1_000) {
                 let line = String::from_utf8_lossy(&line);

@@ -1,21 +1,22 @@
 //! Admin routes that inspect eviction: each shard's policy, statistics and next victims, and the status of one block or entry.
 //!
-//! They are read-only, and inspecting a block does not count as a use. Each node reports on its own shards.
+//! Inspecting a block does not count as a use. One more route evicts chosen blocks. Each node answers for its own shards.
 
 mod answer;
 
 use axum::Json;
 use axum::extract::State;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use ultrakv_actors::NEXT_MAX;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::BlockKey;
 use ultrakv_config::DEFAULT_SERVICE;
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::extract::Params;
+use ultrakv_gateway_core::extract::{Json as JsonBody, Params};
 use ultrakv_gateway_core::limits::AnswerBy;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_kv::name;
+use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -30,6 +31,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(policy))
         .routes(routes!(explain))
+        .routes(routes!(evict))
 }
 
 /// How much is told.
@@ -141,6 +143,53 @@ async fn explain(
         }
     }
     Err(nothing(service, params.kind))
+}
+
+/// Blocks to evict.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct EvictBody {
+    /// Keys as listed by `/v1/policy`, 1 to 256.
+    #[schema(min_items = 1, max_items = 256)]
+    keys: Vec<String>,
+}
+
+/// The result of an eviction.
+#[derive(Debug, Serialize, ToSchema)]
+struct EvictAnswer {
+    /// The keys of the blocks that were evicted.
+    evicted: Vec<String>,
+}
+
+/// Evicts chosen blocks from this node's host memory.
+///
+/// Blocks that are absent, hard-pinned, leased or followed by another cached block are skipped. Nothing is written to disk, and
+/// copies in other tiers or on other nodes stay.
+#[utoipa::path(post, path = "/v1/policy/evict", tag = "policy", request_body = EvictBody,
+    responses((status = 200, description = "The blocks that were evicted.", body = EvictAnswer)))]
+async fn evict(
+    State(state): State<AppState>,
+    _caller: Caller,
+    AnswerBy(deadline): AnswerBy,
+    JsonBody(body): JsonBody<EvictBody>,
+) -> Result<Json<EvictAnswer>, Problem> {
+    let count = body.keys.len();
+    if !(1..=NEXT_MAX).contains(&count) {
+        let detail = format!("a request evicts 1 to {NEXT_MAX} blocks, not {count}");
+        return Err(Problem::bad_request("batch_size", detail)
+            .hint("split the batch")
+            .param("keys"));
+    }
+    let keys: Result<Vec<BlockKey>, _> = body.keys.iter().map(|key| key.parse()).collect();
+    let keys = keys.map_err(|_| {
+        Problem::bad_request("field_invalid", "a key is not 64 hexadecimal digits")
+            .hint("see /openapi.json for the fields of this route")
+            .param("keys")
+    })?;
+    let evicted = state.cluster.cache().evict_chosen(&keys, deadline).await?;
+    Ok(Json(EvictAnswer {
+        evicted: evicted.iter().map(ToString::to_string).collect(),
+    }))
 }
 
 /// How a block of this node stands, if it is here.

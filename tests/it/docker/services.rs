@@ -46,8 +46,8 @@ async fn tell() {
     // Whichever node has room writes a document; this one hears of it first.
     let url = project.url("bul", "8002", "/query");
     let client = Client::new();
-    for command in crate::faq::commands_with("docker compose logs") {
-        let command = command.replace("docker compose", &compose_words);
+    for command in crate::faq::commands_with("docker-compose logs") {
+        let command = command.replace("docker-compose", &compose_words);
         let mut looks = tokio::time::interval(LOOK_EVERY);
         let mut told = String::new();
         for number in 0..LOOKS_MAX {

@@ -1,0 +1,117 @@
+//! Parses the database's URL. The driver knows neither `sslrootcert` nor every `sslmode`, so these are handled here.
+
+use std::path::PathBuf;
+
+use percent_encoding::percent_decode_str;
+use tokio_postgres::Config;
+use tokio_postgres::config::SslMode;
+
+use super::DatabaseError;
+
+/// Where to connect, and which servers to accept.
+pub(super) struct Target {
+    pub(super) config: Config,
+    pub(super) trust: Trust,
+}
+
+/// What the server's certificate must satisfy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Trust {
+    /// Nothing: the connection is only encrypted.
+    Any,
+    /// An authority in this file signed it.
+    Signed(PathBuf),
+    /// It names the host, and an authority in this file, or else of the system, signed it.
+    Named(Option<PathBuf>),
+}
+
+impl Target {
+    pub(super) fn parse(url: &str) -> Result<Self, DatabaseError> {
+        // The driver ends the password at the first `@`, and would take the rest of it for a host.
+        let refused = DatabaseError::Url;
+        if url.matches('@').count() > 1 {
+            return Err(refused("write `@` in a user name or password as %40"));
+        }
+        let (credentials, rest) = url.split_at(url.find('@').unwrap_or(0));
+        let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (mut mode, mut authority, mut others) = (None, None, Vec::new());
+        for option in query.split('&').filter(|option| !option.is_empty()) {
+            match option.split_once('=') {
+                // `ssl` is asyncpg's name for it.
+                Some(("sslmode" | "ssl", value)) => mode = Some(value),
+                Some(("sslrootcert", value)) => authority = Some(value),
+                _ => others.push(option),
+            }
+        }
+        let url = format!("{credentials}{address}?{}", others.join("&"));
+        // The driver's error may quote a part of the URL.
+        let mut config: Config = url.parse().map_err(|_quotes| {
+            refused("it is malformed, or has an unsupported option such as sslcert")
+        })?;
+        let (mode, trust) = security(mode, authority)?;
+        config.ssl_mode(mode);
+        if config.get_application_name().is_none() {
+            config.application_name("ultrakv");
+        }
+        Ok(Self { config, trust })
+    }
+}
+
+/// The meaning of `sslmode` and `sslrootcert`.
+fn security(
+    mode: Option<&str>,
+    authority: Option<&str>,
+) -> Result<(SslMode, Trust), DatabaseError> {
+    let refused = |reason| Err(DatabaseError::Url(reason));
+    if authority == Some("system") {
+        return match mode {
+            None | Some("verify-full") => Ok((SslMode::Require, Trust::Named(None))),
+            Some(_) => refused("sslrootcert=system needs sslmode=verify-full"),
+        };
+    }
+    let file = authority.map(|path| percent_decode_str(path).decode_utf8_lossy().into_owned());
+    let file = file.map(PathBuf::from);
+    let signed = file.clone().map_or(Trust::Any, Trust::Signed);
+    match mode.unwrap_or("prefer") {
+        "disable" => Ok((SslMode::Disable, Trust::Any)),
+        "allow" | "prefer" => Ok((SslMode::Prefer, signed)),
+        "verify-ca" if file.is_none() => refused("sslmode=verify-ca needs sslrootcert"),
+        "require" | "verify-ca" => Ok((SslMode::Require, signed)),
+        "verify-full" => Ok((SslMode::Require, Trust::Named(file))),
+        _ => refused("sslmode must be disable, allow, prefer, require, verify-ca or verify-full"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tls_options_are_taken_from_the_query() {
+        let url =
+            "postgresql://u:a?b@db/app?sslmode=verify-full&connect_timeout=3&sslrootcert=%2Fca.pem";
+        let target = Target::parse(url).expect("a valid URL");
+        assert_eq!(target.config.get_password(), Some("a?b".as_bytes()));
+        assert_eq!(target.config.get_dbname(), Some("app"));
+        assert_eq!(target.config.get_ssl_mode(), SslMode::Require);
+        assert_eq!(target.trust, Trust::Named(Some("/ca.pem".into())));
+        let plain = Target::parse("postgresql://db").expect("a valid URL");
+        assert_eq!(plain.config.get_ssl_mode(), SslMode::Prefer);
+    }
+
+    #[test]
+    fn a_refusal_does_not_quote_the_url() {
+        for url in [
+            "postgresql://u:a@hunter2@db",
+            "postgresql://u:hunter2@db:PORT/app",
+            "postgresql://db?password=a&hunter2=b",
+            "postgresql://db?sslmode=hunter2",
+            "postgresql://db?sslmode=verify-ca",
+            "postgresql://db?sslmode=require&sslrootcert=system",
+            "postgresql://db?sslcert=client.pem",
+        ] {
+            let error = Target::parse(url).err().expect(url);
+            assert!(!format!("{error} {error:?}").contains("hunter2"), "{url}");
+        }
+    }
+}
