@@ -2,8 +2,8 @@
 //!
 //! Its state is behind a lock, so that between two messages a caller can give the guest a turn on its own thread.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::{Mutex, oneshot};
@@ -44,7 +44,7 @@ impl Actor for ShardActor {
         // The life before this one may still be giving its memory back.
         let memory = Arc::clone(&link.port.memory).lock_owned().await;
         let shared = Arc::new_cyclic(|state| {
-            let (life, end) = Life::new(boot_id, myself, state.clone());
+            let (life, end) = Life::new(boot_id, myself, Weak::clone(state));
             Mutex::new(ShardState::new(link, life, end, memory))
         });
         let mut state = shared.lock().await;

@@ -95,7 +95,8 @@ mod tests {
         file.rewind().unwrap();
         file.read_to_string(&mut line).unwrap();
         let line: serde_json::Value = serde_json::from_str(&line).unwrap();
-        let span = serde_json::json!({"name": "request", "text": "\"}\n", "count": 2, "shown": "a\\b"});
+        let span =
+            serde_json::json!({"name": "request", "text": "\"}\n", "count": 2, "shown": "a\\b"});
         assert_eq!(line["span"], span);
     }
 }

@@ -124,7 +124,12 @@ impl Rig {
             domain: [0; 32],
             name: name.into(),
         };
-        let mut calls = [direct::Direct { slot, name, op, answer }];
+        let mut calls = [direct::Direct {
+            slot,
+            name,
+            op,
+            answer,
+        }];
         self.guest.serve(&scope, &mut calls, ack, &mut world);
         calls[0].answer.take()
     }
