@@ -59,7 +59,9 @@ pub use plan::{NodePlan, UnknownPolicy};
 pub use prefetch::{
     PrefetchHandle, PrefetchReport, PrefetchSink, SourceReport as PrefetchSourceReport, Whereabouts,
 };
-pub use shard::{ArenaPurge, BlockLease, BlockPage, LeasedBlock, PolicyReport, ShardReport};
+pub use shard::{
+    ArenaPurge, BlockLease, BlockPage, LeasedBlock, PolicyReport, ShardReport, WriteCounts,
+};
 pub use supervise::{ActorInfo, ActorState, ChildSpec};
 pub use ultrakv_disk::{
     Journal, OpenError as DiskError, Report as DiskReport, Status as DiskStatus,

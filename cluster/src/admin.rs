@@ -7,5 +7,6 @@ pub(crate) mod purge;
 pub(crate) mod quota;
 pub(crate) mod report;
 pub(crate) mod slots;
+pub(crate) mod stats;
 pub(crate) mod status;
 mod tune;

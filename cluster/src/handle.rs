@@ -21,6 +21,7 @@ use ultrakv_cluster_transport::tls::Identity;
 use ultrakv_wire::NodeId;
 
 use crate::admin::report::ReportSource;
+use crate::admin::stats::TrafficCounters;
 use crate::block::{Ack, BlockRouter, Exists};
 use crate::domains::UnknownService;
 use crate::entry::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter};
@@ -49,6 +50,7 @@ pub(crate) struct Inner {
     pub(crate) entries: EntryRouter,
     pub(crate) blocks: BlockRouter,
     pub(crate) rates: Rates,
+    pub(crate) traffic: TrafficCounters,
     pub(crate) coder: Coder,
     pub(crate) _control: ControlRuntime,
 }
@@ -209,6 +211,7 @@ impl ClusterHandle {
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
         let blocks = self.inner.blocks.get(domain, addresses, deadline).await?;
+        self.count_reads(addresses.len(), blocks.iter().flatten().count());
         let coder = &self.inner.coder;
         Ok(coder.decode(domain, addresses, blocks, deadline).await)
     }
@@ -228,6 +231,7 @@ impl ClusterHandle {
             .blocks
             .get_prefix(domain, chain, deadline)
             .await?;
+        self.count_reads(chain.len(), blocks.len());
         let blocks = blocks.into_iter().map(Some).collect();
         let blocks = self.inner.coder.decode(domain, chain, blocks, deadline);
         Ok(blocks.await.into_iter().map_while(|block| block).collect())
@@ -279,7 +283,15 @@ impl ClusterHandle {
             ack => ack,
         };
         let put = self.inner.coder.encode(domain, put, deadline).await;
-        self.inner.blocks.put_with(domain, put, ack, deadline).await
+        let stored = self
+            .inner
+            .blocks
+            .put_with(domain, put, ack, deadline)
+            .await?;
+        if !matches!(stored, Stored::Known) {
+            self.count_write();
+        }
+        Ok(stored)
     }
 
     /// Says that a chain is expected to be used in about so many milliseconds, wherever it is. A hint: policies that look ahead keep it

@@ -44,6 +44,7 @@ pub use admin::purge::{PurgeError, PurgeReport};
 pub use admin::quota::ServiceUse;
 pub use admin::report::{NodeAnswer, NodeReport};
 pub use admin::slots::{SlotMap, SlotRange};
+pub use admin::stats::BlockTraffic;
 pub use admin::status::{
     Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,
 };

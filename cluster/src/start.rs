@@ -5,7 +5,7 @@
 
 mod check;
 pub(crate) mod control;
-mod monitor;
+pub(crate) mod monitor;
 pub(crate) mod plan;
 mod rebalancing;
 
@@ -34,6 +34,7 @@ use ultrakv_cluster_transport::{
 use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::admin::report::ReportSource;
+use crate::admin::stats::TrafficCounters;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports};
 use crate::entry::{EntryHost, EntryLog, EntryRouter, HostLinks, HostPlan, Tenured};
 use crate::handle::{ClusterHandle, Inner};
@@ -207,6 +208,7 @@ pub(crate) async fn start(
         entries,
         blocks,
         rates,
+        traffic: TrafficCounters::default(),
         coder: node.cache().coder().clone(),
     });
     handle.settle_in(ENTER_WITHIN).await;

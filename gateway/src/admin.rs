@@ -1,9 +1,11 @@
-//! The routes for operators: health, metrics, cluster operations, tokens, quotas, pins, backups and cache tuning.
+//! The routes for operators: health, metrics, the console, cluster operations, tokens, quotas, pins, backups and cache tuning.
 
 pub(crate) mod backups;
 pub(crate) mod cache;
+pub(crate) mod console;
 pub(crate) mod health;
 pub(crate) mod operate;
+pub(crate) mod overview;
 pub(crate) mod pages;
 pub(crate) mod pins;
 pub(crate) mod policy;

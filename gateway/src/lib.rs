@@ -8,6 +8,7 @@ pub mod backup;
 mod certificates;
 mod embedded;
 mod gateway;
+pub mod overview;
 mod routes;
 pub mod state;
 pub mod telemetry;

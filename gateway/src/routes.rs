@@ -15,7 +15,9 @@ use ultrakv_gateway_core::openapi;
 use ultrakv_gateway_inference::api::{openai, process};
 use ultrakv_gateway_kv::KvState;
 
-use crate::admin::{backups, cache, health, operate, pages, pins, policy, quotas, tokens, tune};
+use crate::admin::{
+    backups, cache, console, health, operate, overview, pages, pins, policy, quotas, tokens, tune,
+};
 use crate::state::AppState;
 
 /// The state of each group of routes.
@@ -36,6 +38,8 @@ impl Routes {
         let routes = if listener == Door::Admin {
             openapi::described(listener)
                 .merge(health::router())
+                .merge(console::router())
+                .merge(overview::router(&self.app))
                 .merge(policy::router())
                 .merge(tune::router())
                 .merge(pages::router())

@@ -2,6 +2,7 @@
 
 mod backup;
 mod cluster;
+mod diagnose;
 mod import;
 mod lab;
 mod model;
@@ -22,6 +23,7 @@ pub(crate) use cluster::{
     AdminArguments, ClusterCommand, JobArguments, JobOptions, NodeCommand, NodeDrainArguments,
     NodeJoinArguments, RebalanceArguments, Throttle,
 };
+pub(crate) use diagnose::{DoctorArguments, MonitorArguments, StatsArguments};
 pub(crate) use import::ImportArguments;
 pub(crate) use lab::LabCommand;
 pub(crate) use model::{ModelCommand, ModelPullArguments};
@@ -79,7 +81,11 @@ pub(crate) enum Command {
     /// Run a local cluster that reuses a prefix, loses a node and adds one.
     Demo(DemoArguments),
     /// Print the statistics of a running node.
-    Stats(ClientArguments),
+    Stats(StatsArguments),
+    /// Watch the cluster's hits, latency, throughput, memory, nodes and GPUs.
+    Monitor(MonitorArguments),
+    /// Diagnose the cluster and say what to change; exit 5 if there is a problem.
+    Doctor(DoctorArguments),
     /// Check the health of a running node.
     Health(HealthArguments),
     /// List the business services and their routes, or print the profile of one.

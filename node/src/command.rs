@@ -5,10 +5,12 @@ mod certs;
 mod cluster;
 mod config;
 mod demo;
+mod doctor;
 mod health;
 mod import;
 mod lab;
 mod model;
+mod monitor;
 mod node;
 mod policy;
 mod quota;
@@ -29,6 +31,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Start(arguments) => start::run(arguments),
         Command::Demo(arguments) => demo::run(arguments),
         Command::Stats(arguments) => block_on(stats::run(arguments)),
+        Command::Monitor(arguments) => block_on(monitor::run(arguments)),
+        Command::Doctor(arguments) => block_on(doctor::run(arguments)),
         Command::Health(arguments) => block_on(health::run(arguments)),
         Command::Services(arguments) => services::run(arguments),
         Command::Config(command) => config::run(command),

@@ -8,7 +8,7 @@ use ultrakv_cache::{BlockKey, Paging, Standing};
 use super::CacheHandle;
 use crate::RequestError;
 use crate::clock::Deadline;
-use crate::shard::{PolicyReport, ShardMsg};
+use crate::shard::{PolicyReport, ShardMsg, WriteCounts};
 
 /// Blocks that would go next, of one shard, that anybody is told of: what an operator reads, and some tens of kilobytes.
 pub const NEXT_MAX: usize = 256;
@@ -44,6 +44,18 @@ impl CacheHandle {
             shard.ask(&permit, (), deadline, ShardMsg::Paging).await
         });
         try_join_all(looks).await
+    }
+
+    /// The writes of every shard, in order, and how many were the first of their key.
+    ///
+    /// # Errors
+    /// When a shard is busy, did not answer in time, or stopped.
+    pub async fn write_counts(&self, deadline: Deadline) -> Result<Vec<WriteCounts>, RequestError> {
+        let counts = self.inner.shards.iter().map(|shard| async move {
+            let permit = shard.gate.order()?;
+            shard.ask(&permit, (), deadline, ShardMsg::Writes).await
+        });
+        try_join_all(counts).await
     }
 
     /// What the policy of every shard does, in order, and which blocks would go next: of each shard so many, [`NEXT_MAX`] at

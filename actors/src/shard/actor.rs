@@ -145,6 +145,7 @@ impl Actor for ShardActor {
             ShardMsg::Resize(ask) => answer(state, ask, |state, ()| state.settle_budget()),
             ShardMsg::Adopt(ask) => answer(state, ask, |state, ()| state.adopt()),
             ShardMsg::Paging(ask) => answer(state, ask, |state, ()| state.shard.paging()),
+            ShardMsg::Writes(ask) => answer(state, ask, |state, ()| state.writes.counts()),
             ShardMsg::Stats(ask) => answer(state, ask, |state, ()| state.report()),
             ShardMsg::Uses(ask) => answer(state, ask, |state, places| {
                 state.learn_quotas();
@@ -284,6 +285,18 @@ fn holds(state: &ShardState, condition: Condition) -> bool {
 
 /// Reserves pages for a new block; `None` if they are free only after a demotion.
 fn admit(state: &mut ShardState, wish: &Reserve) -> Option<Reserved> {
+    let reserved = try_admit(state, wish)?;
+    // A block that moves between tiers was not missed, and a refused one may be retried.
+    if matches!(wish.condition, Condition::None | Condition::After(_))
+        && matches!(reserved, Reserved::Pages(_) | Reserved::NotAdmitted)
+    {
+        let is_admitted = matches!(reserved, Reserved::Pages(_));
+        state.writes.record(&wish.block.key, is_admitted);
+    }
+    Some(reserved)
+}
+
+fn try_admit(state: &mut ShardState, wish: &Reserve) -> Option<Reserved> {
     let key = wish.block.key;
     let is_resident = || state.shard.contains(&key, state.link.port.clock.now());
     if !state.link.arenas.is_open(wish.block.arena)

@@ -12,6 +12,7 @@ use ultrakv_cache::{
 
 use super::lease::{LentBlock, Reservation};
 use super::report::{PolicyReport, ShardReport};
+use super::writes::WriteCounts;
 use crate::clock::Deadline;
 use crate::handle::Permit;
 use crate::{BootId, RequestError};
@@ -84,6 +85,8 @@ pub(crate) enum ShardMsg {
     Adopt(Ask<(), u64>),
     /// How do blocks lie in their pages?
     Paging(Ask<(), Paging>),
+    /// How many writes were the first of their key?
+    Writes(Ask<(), WriteCounts>),
     /// Report.
     Stats(Ask<(), ShardReport>),
     /// What do these domains use?

@@ -18,6 +18,7 @@ mod meters;
 mod port;
 mod report;
 mod state;
+mod writes;
 
 pub(crate) use actor::{ShardActor, ShardLink};
 pub(crate) use arenas::Arenas;
@@ -29,3 +30,4 @@ pub(crate) use message::{
 };
 pub(crate) use port::ShardPort;
 pub use report::{PolicyReport, ShardReport};
+pub use writes::WriteCounts;

@@ -20,6 +20,7 @@ use super::message::{BlockPage, ShardMsg};
 use super::meters::Meters;
 use super::port::{Life, ShardPort};
 use super::report::{PolicyReport, ShardReport};
+use super::writes::Writes;
 use crate::device::{Claim, Pages, Region, TierError};
 use crate::eviction::EvictionPort;
 use crate::gpu::GpuTier;
@@ -57,6 +58,7 @@ pub(crate) struct ShardState {
     /// How many blocks had been stored when the limits last came down.
     stored_when_cut: Option<u64>,
     pub(super) meters: Meters,
+    pub(super) writes: Writes,
     /// The eviction actor is looking at this shard: it need not be told of pressure. Were it told, a shard in which nothing
     /// can go would have it come back at once, for ever.
     pub(super) has_turn: bool,
@@ -102,6 +104,7 @@ impl ShardState {
             settled: Some(budget),
             stored_when_cut: None,
             meters,
+            writes: Writes::default(),
             has_turn: false,
             is_ticking: false,
             is_in_step: true,

@@ -6,7 +6,7 @@
 use serde::Serialize;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{
-    Admission, BlockLease, BlockPut, Domain, Encoding, LeasedBlock, PutError, RequestError,
+    Admission, BlockLease, BlockPut, Domain, Encoding, LeasedBlock, PutError, RequestError, Stored,
 };
 use ultrakv_cache::{BlockAddress, Codec};
 use ultrakv_wire::NodeId;
@@ -121,6 +121,7 @@ impl ClusterHandle {
                 *lease = Some(block.into());
             }
         }
+        self.count_reads(addresses.len(), leases.iter().flatten().count());
         Ok(leases)
     }
 
@@ -164,8 +165,11 @@ impl ClusterHandle {
         {
             return Ok(None);
         }
-        let reserved = router.parts.cache.reserve(domain, put, deadline).await;
-        reserved.map(Some)
+        let admission = router.parts.cache.reserve(domain, put, deadline).await?;
+        if !matches!(admission, Admission::Settled(Stored::Known)) {
+            self.count_write();
+        }
+        Ok(Some(admission))
     }
 
     /// This node's cache, for its limits.

@@ -82,17 +82,24 @@ impl Monitor {
 
     /// A warning about the slowest peer, if it is too slow.
     fn round_trip_warning(&self) -> Option<String> {
-        let peers = self.quic.peers().into_iter();
-        let measured = peers.filter_map(|peer| Some((peer.rtt_us?, peer.node)));
-        let (round_trip_us, peer) = measured.max()?;
-        let cure = settings_for(Duration::from_micros(round_trip_us), &self.timing)?;
-        Some(format!(
-            "a round trip to node {peer} takes {} ms, too long for the Raft heartbeat, which allows {} ms for it and a disk flush \
-             together; nodes may fail to join or be declared down. On every node, set {cure}",
-            round_trip_us / 1000,
-            self.timing.append_timeout().as_millis(),
-        ))
+        let (detail, settings) = slow_round_trip(&self.quic, &self.timing)?;
+        Some(format!("{detail}. On every node, set {settings}"))
     }
+}
+
+/// If the slowest peer is too slow: a description, and the settings that would suit it.
+pub(crate) fn slow_round_trip(quic: &QuicLane, timing: &RaftTiming) -> Option<(String, String)> {
+    let peers = quic.peers().into_iter();
+    let measured = peers.filter_map(|peer| Some((peer.rtt_us?, peer.node)));
+    let (round_trip_us, peer) = measured.max()?;
+    let settings = settings_for(Duration::from_micros(round_trip_us), timing)?;
+    let detail = format!(
+        "a round trip to node {peer} takes {} ms, too long for the Raft heartbeat, which allows {} ms for it and a disk flush \
+         together; nodes may fail to join or be declared down",
+        round_trip_us / 1000,
+        timing.append_timeout().as_millis(),
+    );
+    Some((detail, settings))
 }
 
 /// Settings that suit a round trip; none if it leaves a quarter of the present timeout for the follower's flush.

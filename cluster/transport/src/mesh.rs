@@ -1,6 +1,6 @@
 //! The actor mesh: finds and calls another node's actors, over one frame stream per pair of nodes.
 //!
-//! It opens and reopens `ractor_cluster` sessions, tracks which nodes are present, and exposes one actor per node. It must never
+//! It opens and reopens `ractor_cluster` sessions, tracks which nodes are present, and exposes two report actors per node. It must never
 //! carry data, because its queues are unbounded and a long message would delay all others.
 //!
 //! # Trust
@@ -17,11 +17,11 @@ mod report;
 mod stream;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use ractor::rpc::CallResult;
 use ractor::{ActorId, ActorRef, pg};
@@ -41,6 +41,9 @@ const EVENTS_MAX: usize = 1024;
 
 /// Makes a node's report of itself: some kilobytes, at once, from figures at hand.
 pub type Reporter = Arc<dyn Fn() -> Bytes + Send + Sync>;
+
+/// Makes a node's statistics: some kilobytes, within a bounded time.
+pub type StatsReporter = dyn Fn() -> BoxFuture<'static, Bytes> + Send + Sync;
 
 /// What the mesh is told at its start.
 #[derive(Clone)]
@@ -115,6 +118,8 @@ struct Shared {
     /// Sessions that are ready, and their numbers in the library.
     ready: Mutex<BTreeMap<NodeId, u64>>,
     presence: broadcast::Sender<Presence>,
+    /// Weak, because the reporter holds the node that holds the mesh.
+    stats: Mutex<Option<Weak<StatsReporter>>>,
 }
 
 struct MeshInstance {
@@ -125,6 +130,21 @@ impl Shared {
     /// Where a node's own actor is found.
     fn group(&self, node: NodeId) -> String {
         format!("ultrakv/{}/{node}", self.plan.cluster)
+    }
+
+    /// Where a node's statistics actor is found. The name carries the version of their format, so a node without that
+    /// version is never asked.
+    fn stats_group(&self, node: NodeId) -> String {
+        format!("{}/stats-v1", self.group(node))
+    }
+
+    /// This node's statistics; empty while nothing reports them.
+    async fn stats(self: Arc<Self>) -> Bytes {
+        let reporter = self.stats.lock().as_ref().and_then(Weak::upgrade);
+        match reporter {
+            Some(reporter) => reporter().await,
+            None => Bytes::new(),
+        }
     }
 
     /// Who listens to nothing loses nothing.
@@ -166,6 +186,7 @@ impl Mesh {
                 life: ArcSwapOption::empty(),
                 ready: Mutex::default(),
                 presence: broadcast::Sender::new(EVENTS_MAX),
+                stats: Mutex::default(),
             }),
         }
     }
@@ -235,10 +256,33 @@ impl Mesh {
     /// # Errors
     /// When it is not present, or does not answer in time.
     pub async fn ask(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
+        self.call(node, self.shared.group(node), deadline).await
+    }
+
+    /// Answers [`Mesh::ask_stats`] of other nodes for as long as `reporter` lives.
+    pub fn serve_stats(&self, reporter: Weak<StatsReporter>) {
+        *self.shared.stats.lock() = Some(reporter);
+    }
+
+    /// Requests another node's statistics; they are empty while it has no reporter.
+    ///
+    /// # Errors
+    /// As [`Mesh::ask`]. A node that is too old to report statistics is absent.
+    pub async fn ask_stats(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
+        self.call(node, self.shared.stats_group(node), deadline)
+            .await
+    }
+
+    async fn call(
+        &self,
+        node: NodeId,
+        group: String,
+        deadline: Deadline,
+    ) -> Result<Bytes, ReportError> {
         let session = self.shared.ready.lock().get(&node).copied();
         let session = session.ok_or(ReportError::Absent)?;
         // Groups are told by peers; only what came through the node's own session is the node's.
-        let found = pg::get_members(&self.shared.group(node)).into_iter();
+        let found = pg::get_members(&group).into_iter();
         let mut found = found.filter(
             |actor| matches!(actor.get_id(), ActorId::Remote { node_id, .. } if node_id == session),
         );

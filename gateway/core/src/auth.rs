@@ -146,7 +146,7 @@ impl Door {
         const PAGES: [&str; 2] = ["/redoc", "/openapi.json"];
         let probes: &[&str] = match self {
             Self::Http => &["/", "/health", "/health/test", "/api/v1/kv-cache/health"],
-            Self::Admin => &["/livez", "/readyz", "/healthz", "/health"],
+            Self::Admin => &["/", "/livez", "/readyz", "/healthz", "/health"],
             Self::Service(_) => &[
                 "/",
                 "/health",

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::args::ClientArguments;
+use crate::args::StatsArguments;
 use crate::client::{NodeClient, read_token};
 use crate::exit::{Failure, Status};
 use crate::{format, output};
@@ -75,7 +75,8 @@ const GPU_FIGURES: &[(&str, &str, Unit)] = &[
 ];
 
 /// Asks and prints.
-pub(super) async fn run(arguments: &ClientArguments) -> Result<(), Failure> {
+pub(super) async fn run(stats: &StatsArguments) -> Result<(), Failure> {
+    let arguments = &stats.client;
     let token_file = arguments.token_file.as_deref();
     let token = token_file.map(|path| read_token(path, None)).transpose()?;
     let client = NodeClient::new(
@@ -90,7 +91,7 @@ pub(super) async fn run(arguments: &ClientArguments) -> Result<(), Failure> {
         let message = format!("{}: returned {}", arguments.url, answer.status);
         return Err(Failure::new(Status::Failed, message));
     }
-    output::result(arguments.output, &answer.body, || {
+    output::result(stats.json.or(arguments.output), &answer.body, || {
         output::print_figures(&[], &rows(&answer.body))
     })
 }

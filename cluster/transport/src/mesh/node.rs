@@ -1,4 +1,4 @@
-//! The mesh actor: owns the `ractor_cluster` node server, this node's report actor, and a session with each peer.
+//! The mesh actor: owns the `ractor_cluster` node server, this node's report actors, and a session with each peer.
 //!
 //! It is never on the data path. If it or one of its children fails, all sessions end, and the restarted actor opens them again.
 
@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::ready;
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
 use ractor_cluster::node::{NodeConnectionMode, NodeServerSessionInformation};
 use ractor_cluster::{NodeEventSubscription, NodeServer, NodeServerMessage};
@@ -139,11 +141,18 @@ impl Actor for MeshActor {
         .with_listen_addr(IpAddr::V4(Ipv4Addr::LOCALHOST))
         .with_max_inbound_frame_size(FRAME_BYTES_MAX);
         let (server, _) = Actor::spawn_linked(None, server, (), myself.get_cell()).await?;
+        let (reporter, shared) = (Arc::clone(&plan.reporter), Arc::clone(&self.shared));
         let report = ReportActor {
-            reporter: Arc::clone(&plan.reporter),
+            reporter: Arc::new(move || ready(reporter()).boxed()),
         };
         let group = self.shared.group(plan.node);
         Actor::spawn_linked(None, report, group, myself.get_cell()).await?;
+        // Statistics wait for the shards, so they have their own actor.
+        let stats = ReportActor {
+            reporter: Arc::new(move || Arc::clone(&shared).stats().boxed()),
+        };
+        let group = self.shared.stats_group(plan.node);
+        Actor::spawn_linked(None, stats, group, myself.get_cell()).await?;
         server.cast(NodeServerMessage::SubscribeToEvents {
             id: "mesh".to_owned(),
             subscription: Box::new(Events(myself.clone())),

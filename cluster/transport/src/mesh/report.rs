@@ -1,9 +1,11 @@
-//! The report actor: the only actor that a node exposes to its peers. It returns the node's report as opaque bytes.
+//! The report actor: the only kind of actor that a node exposes to its peers. It returns a report as opaque bytes.
+
+use std::sync::Arc;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use ractor_cluster::RactorClusterMessage;
 
-use super::Reporter;
+use super::StatsReporter;
 
 /// The longest report; a peer ends a session over a message of twice this.
 pub(super) const REPORT_BYTES_MAX: usize = 1024 * 1024;
@@ -17,7 +19,7 @@ pub(super) enum ReportMsg {
 }
 
 pub(super) struct ReportActor {
-    pub(super) reporter: Reporter,
+    pub(super) reporter: Arc<StatsReporter>,
 }
 
 impl Actor for ReportActor {
@@ -41,7 +43,11 @@ impl Actor for ReportActor {
         _state: &mut (),
     ) -> Result<(), ActorProcessingErr> {
         let ReportMsg::Report(reply) = message;
-        let report = (self.reporter)();
+        // Requests that timed out behind a slow report are skipped, so the mailbox cannot grow.
+        if reply.is_closed() {
+            return Ok(());
+        }
+        let report = (self.reporter)().await;
         if report.len() > REPORT_BYTES_MAX {
             // Without a reply the asker is told at its deadline; with one the session would end.
             tracing::error!(bytes = report.len(), "this node's report is too long");

@@ -1,0 +1,190 @@
+// Polls the cluster's overview and draws it. Text enters the page only as text nodes.
+"use strict";
+
+const REFRESH_MS = 2000, TIMEOUT_MS = 10000, HISTORY_MAX = 60, JOBS_MAX = 8, SLOTS = 16384;
+const samples = [];
+let token = "", earlier = new Map();
+
+const byId = (id) => document.getElementById(id);
+const count = (value) => Math.round(value).toLocaleString("en");
+const percent = (value) => `${(value * 100).toFixed(1)} %`;
+const rate = (value) => `${value < 100 ? value.toFixed(1) : count(value)} /s`;
+const time = (ms) => (ms >= 1000 ? `${(ms / 1000).toFixed(2)} s` : `${ms.toFixed(ms < 1 ? 2 : 1)} ms`);
+const shown = (value, format) => (value == null ? "–" : format(value));
+
+function bytes(value) {
+  const power = Math.min(4, Math.floor(Math.log2(value || 1) / 10));
+  return `${(value / 1024 ** power).toFixed(power ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+function element(tag, className, ...children) {
+  const made = document.createElement(tag);
+  made.className = className;
+  made.append(...children);
+  return made;
+}
+
+function bar(part, whole, text) {
+  const filled = element("i", "");
+  filled.style.width = `${Math.min(100, (100 * part) / (whole || 1))}%`;
+  return element("span", "", element("span", "bar", filled), text);
+}
+
+const usage = (used, limit) => bar(used, limit, `${bytes(used)} of ${bytes(limit)}`);
+const TONES = { up: "good", ready: "good", done: "good", down: "bad", lost: "bad", failed: "bad", running: "info" };
+const badge = (state) => element("span", `badge ${TONES[state] ?? "warn"}`, state);
+
+// Interpolates within the bucket. In the last one, which has no real bound, the result is its start.
+function percentile(histogram, fraction) {
+  const buckets = [...histogram].sort((one, other) => one[0] - other[0]);
+  const rank = (buckets.pop()?.[1] ?? 0) * fraction;
+  let start = 0, below = 0;
+  for (const [end, within] of buckets) {
+    if (within >= rank && within > below) return start + ((end - start) * (rank - below)) / (within - below);
+    [start, below] = [end, within];
+  }
+  return rank ? start : null;
+}
+
+// What these nodes did since the last sample. A node that is new or has restarted is measured from its start.
+function rates(nodes) {
+  const pairs = nodes.filter((node) => node.stats).map(({ stats }) => [stats, earlier.get(stats.boot_id)]);
+  const sum = (name) => pairs.reduce((total, [now, then]) => total + now.counters[name] - (then?.counters[name] ?? 0), 0);
+  const traffic = (hits, misses, latency) => {
+    const histogram = new Map();
+    let perSecond = 0;
+    for (const [now, then] of pairs) {
+      let total = 0;
+      for (const [bound, within] of Object.entries(now.counters[latency])) {
+        const added = within - (then?.counters[latency][bound] ?? 0);
+        histogram.set(bound / 1000, (histogram.get(bound / 1000) ?? 0) + added);
+        total = Math.max(total, added);
+      }
+      perSecond += (total * 1000) / Math.max(1, now.uptime_ms - (then?.uptime_ms ?? 0));
+    }
+    const hitRate = hits + misses ? hits / (hits + misses) : null;
+    return { hitRate, perSecond, p50: percentile(histogram, 0.5), p99: percentile(histogram, 0.99) };
+  };
+  return {
+    requests: traffic(sum("request_hits"), sum("request_misses"), "request_latency"),
+    blocks: traffic(sum("block_hits"), Math.max(sum("blocks_not_found"), sum("blocks_written")), "operation_latency"),
+  };
+}
+
+// A card with the latest value and a chart of all; `top` is the end of its scale, by default the highest value.
+function chart(title, tone, values, format, { top, caption } = {}) {
+  const svg = (tag, attributes) => {
+    const made = document.createElementNS("http://www.w3.org/2000/svg", tag);
+    for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+    return made;
+  };
+  const peak = Math.max(...values), step = 100 / Math.max(1, values.length - 1);
+  let line = "", area = "";
+  values.forEach((value, at) => {
+    if (value == null) return;
+    const x = at * step, point = `${x},${100 - (100 * value) / (top ?? (peak * 1.1 || 1))}`;
+    const begins = values[at - 1] == null;
+    line += `${begins ? `M${point}` : ""}L${point}`;
+    area += `${begins ? `M${x},100` : ""}L${point}${values[at + 1] == null ? "V100Z" : ""}`;
+  });
+  const picture = svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", class: tone, "aria-hidden": true });
+  picture.append(svg("path", { d: area }), svg("path", { d: line }));
+  const latest = element("strong", "", shown(values.at(-1), format));
+  return element("section", "card", element("h2", "", title), latest, element("small", "", caption ?? `peak ${format(peak)}`), picture);
+}
+
+function charts(kind, hits, throughput, latency) {
+  const series = (name) => samples.map((sample) => sample[kind][name]);
+  return [
+    chart(hits, "good", series("hitRate"), percent, { top: 1 }),
+    chart(throughput, "info", series("perSecond"), rate),
+    chart(latency, "warn", series("p99"), time, { caption: `median ${shown(series("p50").at(-1), time)}` }),
+  ];
+}
+
+// Fills a table, and hides its card if there are no rows.
+function table(id, header, rows) {
+  const row = (tag, cells) => element("tr", "", ...cells.map((cell) => element(tag, "", cell)));
+  byId(id).replaceChildren(row("th", header), ...rows.map((cells) => row("td", cells)));
+  byId(id).parentElement.hidden = !rows.length;
+}
+
+function nodeRow(node) {
+  const host = node.stats?.tiers.find((tier) => tier.name === "host");
+  const figures = host ? [usage(host.used_bytes, host.limit_bytes), rate(rates([node]).blocks.perSecond)] : ["no data", ""];
+  const owned = bar(node.slots_owned, SLOTS, count(node.slots_owned));
+  return [node.label, badge(node.state), node.role, owned, count(node.slots_followed), ...figures];
+}
+
+function finding({ code, is_problem, node, detail, advice }) {
+  const label = element("span", `badge ${is_problem ? "bad" : "info"}`, code);
+  return element("li", "", label, node ? `${node}: ${detail}` : detail, element("small", "", advice));
+}
+
+function draw({ cluster, nodes, tiers, services, jobs, findings }) {
+  samples.push(rates(nodes));
+  if (samples.length > HISTORY_MAX) samples.shift();
+  byId("cluster").textContent = cluster == null ? "standalone node" : `cluster ${cluster}`;
+  byId("charts").replaceChildren(
+    ...charts("requests", "Request hit rate", "Inference requests", "Request latency, p99"),
+    ...charts("blocks", "Block hit rate", "Cache operations", "Cache latency, p99"),
+  );
+  byId("findings").replaceChildren(...findings.map(finding));
+  byId("findings").parentElement.hidden = !findings.length;
+  table("nodes", ["Node", "State", "Role", "Slots owned", "Replicated", "Host memory", "Operations"], nodes.map(nodeRow));
+  table("tiers", ["Tier", "Used", "Blocks"], tiers.map((tier) => [tier.name, usage(tier.used_bytes, tier.limit_bytes), count(tier.blocks)]));
+  table("services", ["Service", "Host memory", "Quota", "Blocks"], services.map((service) => [
+    service.name, bytes(service.used_bytes), shown(service.quota_bytes, bytes), count(service.blocks),
+  ]));
+  table("gpus", ["Node", "GPU", "State", "Used", "Hits"], nodes.flatMap((node) => (node.stats?.gpus ?? []).map((gpu) => [
+    node.label, gpu.name, badge(gpu.status), usage(gpu.used_bytes, gpu.limit_bytes), count(gpu.hits),
+  ])));
+  table("jobs", ["Job", "Node", "State", "Slots", "Detail"], jobs.slice(0, JOBS_MAX).map((job) => [
+    `${job.kind} ${job.id}`, nodes.find((node) => node.node_id === job.node_id)?.label ?? job.node_id ?? "all",
+    badge(job.state), bar(job.done, job.total, `${count(job.done)} of ${count(job.total)}`), job.reason,
+  ]));
+  earlier = new Map(nodes.filter((node) => node.stats).map(({ stats }) => [stats.boot_id, stats]));
+  const problems = findings.filter((found) => found.is_problem).length;
+  setStatus(problems ? "bad" : "good", problems ? `Problems: ${problems}` : "No problems");
+}
+
+function setStatus(tone, text) {
+  byId("status").className = `badge ${tone}`;
+  byId("status").textContent = text;
+}
+
+function askForToken(reason) {
+  setStatus("warn", "Token needed");
+  byId("refusal").textContent = reason;
+  byId("data").hidden = true;
+  byId("login").hidden = false;
+  byId("token").focus();
+}
+
+async function poll() {
+  try {
+    const headers = token ? { authorization: `Bearer ${token}` } : {};
+    const response = await fetch("v1/overview", { headers, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const body = await response.json();
+    // Polling stops, because the node limits failed attempts.
+    if ([401, 403].includes(response.status)) return askForToken(token ? body.detail : "It needs the scope admin:read, and is not saved.");
+    if (!response.ok) throw new Error(body.detail);
+    draw(body);
+    byId("data").hidden = false;
+    byId("data").className = "";
+  } catch (error) {
+    setStatus("bad", `No data: ${error.message}`);
+    byId("data").className = "stale";
+  }
+  setTimeout(poll, REFRESH_MS);
+}
+
+byId("login").addEventListener("submit", (event) => {
+  event.preventDefault();
+  token = byId("token").value.trim();
+  byId("token").value = "";
+  if (!/^[!-~]+$/.test(token)) return askForToken("A token has only ASCII letters, digits and punctuation.");
+  byId("login").hidden = true;
+  poll();
+});
+poll();

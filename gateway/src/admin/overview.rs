@@ -1,0 +1,166 @@
+//! The read-only route that gathers the statistics and the diagnosis of the whole cluster.
+
+mod cluster_checks;
+mod node_checks;
+mod sample;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::join_all;
+use ultrakv_cluster::lane::mesh::StatsReporter;
+use ultrakv_cluster::{ClusterHandle, ClusterStatus, NodeId};
+use ultrakv_gateway_core::auth::Caller;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::overview::{Finding, NodeOverview, NodeStats, Overview, ServiceUsage, TierUsage};
+use crate::state::AppState;
+
+/// How long a node may take for its own statistics.
+const SAMPLE_TIME: Duration = Duration::from_millis(2_500);
+
+/// How long another node's statistics are awaited.
+const GATHER_TIME: Duration = Duration::from_secs(3);
+
+/// The state of the route. It owns the reporter, so other nodes get statistics for as long as the admin listener is open.
+#[derive(Clone)]
+struct Sources {
+    cluster: ClusterHandle,
+    reporter: Arc<StatsReporter>,
+}
+
+/// The route. From this call on, the node also reports its statistics to other nodes.
+pub(crate) fn router(state: &AppState) -> OpenApiRouter<AppState> {
+    let (cluster, state) = (state.cluster.clone(), state.clone());
+    let reporter: Arc<StatsReporter> = Arc::new(move || report(state.clone()).boxed());
+    cluster.serve_stats(Arc::downgrade(&reporter));
+    OpenApiRouter::<Sources>::new()
+        .routes(routes!(overview))
+        .with_state(Sources { cluster, reporter })
+}
+
+/// This node's statistics as JSON; empty if its shards do not respond.
+async fn report(state: AppState) -> Bytes {
+    let stats = tokio::time::timeout(SAMPLE_TIME, sample::node(&state)).await;
+    let stats = stats.ok().flatten();
+    let json = stats.and_then(|stats| serde_json::to_vec(&stats).ok());
+    json.map(Bytes::from).unwrap_or_default()
+}
+
+/// Returns the statistics of every node, and a diagnosis of the cluster.
+///
+/// A node that does not report within three seconds has null `stats`. Counters run from a node's start.
+#[utoipa::path(get, path = "/v1/overview", tag = "metrics",
+    responses((status = 200, description = "Nodes, tiers, services, jobs and findings.", body = Object)))]
+async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overview> {
+    let status = sources.cluster.status();
+    let (ids, mut nodes): (Vec<_>, Vec<_>) = nodes(&sources.cluster, &status).into_iter().unzip();
+    let reports = join_all(ids.into_iter().map(|id| stats_of(&sources, id))).await;
+    for (node, stats) in nodes.iter_mut().zip(reports) {
+        node.stats = stats;
+    }
+    let mut overview = Overview {
+        cluster: status.cluster.clone(),
+        jobs: sources.cluster.jobs(),
+        findings: cluster_checks::findings(&status, &nodes),
+        ..Overview::default()
+    };
+    for node in &nodes {
+        if let Some(stats) = &node.stats {
+            add(&mut overview, &node.label, stats);
+        }
+    }
+    overview.findings.sort_by_key(|finding| !finding.is_problem);
+    Json(Overview { nodes, ..overview })
+}
+
+async fn stats_of(sources: &Sources, node: NodeId) -> Option<NodeStats> {
+    let cluster = &sources.cluster;
+    let json = if node == cluster.node_id() {
+        (sources.reporter)().await
+    } else {
+        let deadline = cluster.clock().deadline(GATHER_TIME);
+        cluster.stats_of(node, deadline).await.ok()?
+    };
+    serde_json::from_slice(&json).ok()
+}
+
+/// The members by name, without statistics. This node is among them even before it has joined.
+fn nodes(cluster: &ClusterHandle, status: &ClusterStatus) -> Vec<(NodeId, NodeOverview)> {
+    let label = |name: &str, id: NodeId| {
+        let id = id.to_string();
+        format!("{name} ({id:.6})")
+    };
+    let layout = cluster.layout();
+    let mut nodes = Vec::new();
+    for member in &status.members {
+        let id = member.node_id;
+        let slots = layout.nodes.iter().find(|node| node.node_id == id);
+        let node = NodeOverview {
+            node_id: id.to_string(),
+            label: label(&member.name, id),
+            state: format!("{:?}", member.state).to_lowercase(),
+            role: format!("{:?}", member.role).to_lowercase(),
+            slots_owned: slots.map_or(0, |slots| slots.owned),
+            slots_followed: slots.map_or(0, |slots| slots.followers),
+            stats: None,
+        };
+        nodes.push((id, node));
+    }
+    if nodes.iter().all(|(id, _)| *id != status.node_id) {
+        let node = NodeOverview {
+            node_id: status.node_id.to_string(),
+            label: label(&status.node_name, status.node_id),
+            state: "joining".to_owned(),
+            ..NodeOverview::default()
+        };
+        nodes.push((status.node_id, node));
+    }
+    nodes.sort_by(|(_, one), (_, other)| one.label.cmp(&other.label));
+    nodes
+}
+
+/// Adds a node's tiers, services and findings to the cluster's.
+fn add(overview: &mut Overview, label: &str, stats: &NodeStats) {
+    for tier in &stats.tiers {
+        match overview.tiers.iter_mut().find(|sum| sum.name == tier.name) {
+            Some(sum) => sum.add(tier),
+            None => overview.tiers.push(tier.clone()),
+        }
+    }
+    for service in &stats.services {
+        match overview
+            .services
+            .iter_mut()
+            .find(|sum| sum.name == service.name)
+        {
+            Some(sum) => sum.add(service),
+            None => overview.services.push(service.clone()),
+        }
+    }
+    let findings = stats.findings.iter().map(|finding| Finding {
+        node: Some(label.to_owned()),
+        ..finding.clone()
+    });
+    overview.findings.extend(findings);
+}
+
+impl TierUsage {
+    const fn add(&mut self, other: &Self) {
+        self.used_bytes = self.used_bytes.saturating_add(other.used_bytes);
+        self.limit_bytes = self.limit_bytes.saturating_add(other.limit_bytes);
+        self.blocks = self.blocks.saturating_add(other.blocks);
+    }
+}
+
+impl ServiceUsage {
+    const fn add(&mut self, other: &Self) {
+        self.used_bytes = self.used_bytes.saturating_add(other.used_bytes);
+        self.blocks = self.blocks.saturating_add(other.blocks);
+    }
+}

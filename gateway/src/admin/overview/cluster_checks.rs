@@ -1,0 +1,148 @@
+//! The checks that need the whole cluster: quorum, members, and why blocks are missed.
+
+use ultrakv_cluster::ClusterStatus;
+use ultrakv_gateway_inference::stats::ratio;
+
+use crate::overview::{Counters, Finding, NodeOverview};
+
+/// Fewer misses than this are not judged.
+const MISSES_MIN: u64 = 200;
+
+/// The hit rate below which the original system warned.
+const HIT_RATE_MIN: f64 = 0.5;
+
+/// The fraction of repeated writes from which lost blocks are named as the cause of a low hit rate.
+const REPEATED_MIN: f64 = 0.2;
+
+/// For this long, a cache that has not lost a block counts as cold.
+const WARM_UP_MS: u64 = 15 * 60 * 1_000;
+
+pub(super) fn findings(status: &ClusterStatus, nodes: &[NodeOverview]) -> Vec<Finding> {
+    let mut found = quorum(status);
+    found.extend(nodes.iter().filter_map(member));
+    let (mut sum, mut uptime_ms) = (Counters::default(), u64::MAX);
+    for stats in nodes.iter().filter_map(|node| node.stats.as_ref()) {
+        sum = sum.plus(&stats.counters);
+        uptime_ms = uptime_ms.min(stats.uptime_ms);
+    }
+    let clears = status.services.iter().map(|service| service.generation);
+    let clears = clears.max().unwrap_or(0);
+    found.extend(nothing_stored(&sum).or_else(|| few_hits(&sum, uptime_ms, clears)));
+    found
+}
+
+fn quorum(status: &ClusterStatus) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let quorum = status.quorum;
+    if !quorum.held {
+        let detail = format!(
+            "this node hears no leader with a majority ({} of {} voters), so entries and cluster changes are refused",
+            quorum.needed, quorum.voters
+        );
+        let advice = "start the members that are missing, and check that they reach each other at cluster.bind (UDP)";
+        found.push(Finding::problem("quorum", "quorum_lost", detail, advice));
+    } else if status.slots_ownerless > 0 {
+        let detail = format!("slots without an owner: {}", status.slots_ownerless);
+        let advice = "start the members that are down; `ultrakv cluster layout` shows their slots";
+        found.push(Finding::problem(
+            "quorum",
+            "slots_ownerless",
+            detail,
+            advice,
+        ));
+    }
+    if status.members.len() > 1 && !status.failover.promised {
+        let detail = format!("failover is {}", status.failover.detail);
+        let advice = "run at least three nodes, with cluster.copies of 2 or more";
+        found.push(Finding::note("quorum", "no_failover", detail, advice));
+    }
+    found
+}
+
+fn member(node: &NodeOverview) -> Option<Finding> {
+    let finding = if node.state == "down" {
+        let advice = "start it again, or remove it with `ultrakv node forget`";
+        Finding::problem("quorum", "node_down", "the node is down".to_owned(), advice)
+    } else if node.stats.is_none() {
+        let detail = "the node reported no statistics, so it was not checked".to_owned();
+        let advice =
+            "check that it runs and is reachable; upgrade it if it is older than this node";
+        Finding::note("quorum", "node_no_data", detail, advice)
+    } else {
+        return None;
+    };
+    Some(Finding {
+        node: Some(node.label.clone()),
+        ..finding
+    })
+}
+
+fn nothing_stored(sum: &Counters) -> Option<Finding> {
+    let misses = sum.block_misses();
+    if misses < MISSES_MIN || sum.blocks_stored > 0 || sum.block_hits > 0 {
+        return None;
+    }
+    let detail = format!("{misses} blocks were missed, and none was stored");
+    let advice = if sum.blocks_written == 0 {
+        "have the client write the blocks that it computes; check that its token may write, and read its log for errors"
+    } else {
+        "raise the budget or the service's quota (`ultrakv quota`) until each shard's part holds a block"
+    };
+    Some(Finding::problem(
+        "caching",
+        "nothing_stored",
+        detail,
+        advice,
+    ))
+}
+
+fn few_hits(sum: &Counters, uptime_ms: u64, clears: u64) -> Option<Finding> {
+    let misses = sum.block_misses();
+    let hit_rate = ratio(sum.block_hits, sum.block_hits.saturating_add(misses));
+    let is_warm = sum.blocks_discarded > 0
+        || sum.blocks_expired > 0
+        || uptime_ms >= WARM_UP_MS && sum.blocks_not_found >= MISSES_MIN;
+    // Cached responses are hits that read no block.
+    let requests_hit = sum.request_hits >= MISSES_MIN.max(sum.request_misses);
+    if sum.shard_writes < MISSES_MIN
+        || misses < MISSES_MIN
+        || hit_rate >= HIT_RATE_MIN
+        || !is_warm
+        || requests_hit
+    {
+        return None;
+    }
+    let new = ratio(sum.shard_writes_first, sum.shard_writes);
+    let is_memory = sum.blocks_discarded > sum.blocks_expired;
+    let fate = if is_memory {
+        "more memory would have kept"
+    } else {
+        "had expired or were deleted"
+    };
+    let mut detail = format!(
+        "the block hit rate is {:.0} %; of the missed blocks, {:.0} % were repeats that {fate}, and {:.0} % were never seen before",
+        hit_rate * 100.0,
+        (1.0 - new) * 100.0,
+        new * 100.0
+    );
+    let (code, advice) = if 1.0 - new < REPEATED_MIN {
+        if clears > 0 {
+            detail.push_str(&format!(
+                "; clearing makes every prefix new (times cleared: {clears})"
+            ));
+        }
+        let advice = "more memory will not help: put the text that prompts share first, and dates or ids last; keep the salt \
+                      constant; give services with the same prompts one share_group; clear the cache less often";
+        ("hits_low_new_prefixes", advice)
+    } else if is_memory {
+        let advice = "raise cache.bytes_max, cache.tokens_max or the service's quota; enable persistence or raise \
+                      persistence.bytes_max; add a node; or try the strategy `adaptive` or `compressed`";
+        ("hits_low_memory", advice)
+    } else {
+        (
+            "hits_low_expired",
+            "write blocks with a longer TTL, and delete fewer",
+        )
+    };
+    Some(Finding::problem("hits", code, detail, advice))
+}

@@ -1,0 +1,213 @@
+//! The checks that a node runs on itself: settings, memory, GPUs, certificates, round trips and disk.
+
+use bytesize::ByteSize;
+use ultrakv_actors::GpuReport;
+use ultrakv_config::Warning;
+use ultrakv_gateway_inference::stats::{Figures, ratio};
+
+use crate::overview::Finding;
+use crate::state::AppState;
+
+/// The fraction of a limit from which it counts as reached.
+const FULL: f64 = 0.9;
+
+/// Fewer refusals than this are not reported.
+const REFUSALS_MIN: u64 = 16;
+
+/// Free space below which Raft's log and the entry log are at risk.
+const FREE_BYTES_MIN: u64 = 128 << 20;
+
+const BEYOND_MEMORY: &str = "config.beyond_memory";
+
+pub(super) fn findings(state: &AppState, figures: &Figures, gpus: &GpuReport) -> Vec<Finding> {
+    let mut found = Vec::new();
+    caching(&mut found, state, figures);
+    memory(&mut found, state, figures);
+    gpu(&mut found, gpus);
+    for warning in state.certificates.warnings(state.clock.unix()) {
+        found.push(of_warning("certificates", warning.code, &warning));
+    }
+    if let Some((detail, settings)) = state.cluster.slow_round_trip() {
+        let advice = format!("on every node, set {settings}");
+        found.push(Finding::problem(
+            "round_trips",
+            "round_trip_slow",
+            detail,
+            &advice,
+        ));
+    }
+    disk(&mut found, state, figures);
+    found
+}
+
+fn of_warning(check: &str, code: &str, warning: &Warning) -> Finding {
+    let advice = warning.hint.as_deref().unwrap_or_default();
+    Finding::problem(check, code, warning.message.clone(), advice)
+}
+
+fn caching(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
+    if !state.settings.cache.enabled {
+        let detail = "cache.enabled is false, so inference requests bypass the cache".to_owned();
+        let advice =
+            "set cache.enabled=true and restart; `ultrakv config show` says where it is set";
+        found.push(Finding::problem(
+            "caching",
+            "cache_disabled",
+            detail,
+            advice,
+        ));
+    }
+    // The cluster's checks cover quorum and slots, and a node that is stopping is not at fault.
+    for check in figures.checks.iter().filter(|check| !check.ok) {
+        if !check.entries_only && !figures.draining {
+            let detail = format!("the check `{}` fails: {}", check.name, check.detail);
+            let advice =
+                "read this node's log; for `member`, check cluster.join and the certificates";
+            found.push(Finding::problem(
+                "caching",
+                "node_not_ready",
+                detail,
+                advice,
+            ));
+        }
+    }
+    let cache = figures.cache();
+    if cache.refused >= REFUSALS_MIN.max(cache.stored / 10) {
+        let detail = format!(
+            "{} requests were refused for lack of space, and {} blocks were stored",
+            cache.refused, cache.stored
+        );
+        let advice = "raise cache.bytes_max, cache.tokens_max or the service's quota; or write smaller blocks, and pin fewer";
+        found.push(Finding::problem(
+            "caching",
+            "writes_refused",
+            detail,
+            advice,
+        ));
+    }
+    let is_other =
+        |warning: &&Warning| warning.code.starts_with("config.") && warning.code != BEYOND_MEMORY;
+    let count = state.warnings.iter().filter(is_other).count();
+    if count > 0 {
+        let detail = format!("settings with a warning: {count}");
+        let advice = "list them with `ultrakv health --ready`";
+        found.push(Finding::note(
+            "caching",
+            "settings_warnings",
+            detail,
+            advice,
+        ));
+    }
+}
+
+fn memory(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
+    for warning in state
+        .warnings
+        .iter()
+        .filter(|warning| warning.code == BEYOND_MEMORY)
+    {
+        found.push(of_warning("memory", "memory_beyond_limit", warning));
+    }
+    let (usage, budget) = (figures.cache().usage, state.cluster.budget());
+    let reached = |what: &str, used: u64, limit: u64| {
+        let [used_text, limit_text] =
+            [used, limit].map(|bytes| ByteSize(bytes).display().iec().to_string());
+        (ratio(used, limit) >= FULL).then(|| format!("{what} {used_text} of {limit_text}"))
+    };
+    if let Some(detail) = reached("the cache uses", usage.bytes, budget.bytes_max) {
+        let advice = "a cache fills its budget and never exceeds it; to use less, lower cache.bytes_max or run `ultrakv budget \
+                      --bytes SIZE`; to fit more, use the strategy `compressed` or `quantized`";
+        found.push(Finding::note("memory", "memory_full", detail, advice));
+    }
+    if let Some(detail) = reached("pinned blocks use", usage.pin_bytes, budget.pin_bytes_max) {
+        let advice = "pinned blocks are never evicted: unpin some, or raise cache.bytes_max";
+        found.push(Finding::problem("memory", "memory_pinned", detail, advice));
+    }
+    if let Some(detail) = reached("entries use", usage.entry_bytes, budget.entry_bytes_max) {
+        let advice = "cached responses make way for new entries, but kept entries do not: raise cache.entry_bytes_max if writes fail";
+        found.push(Finding::note(
+            "memory",
+            "memory_entries_full",
+            detail,
+            advice,
+        ));
+    }
+}
+
+fn gpu(found: &mut Vec<Finding>, gpus: &GpuReport) {
+    let mut add = |code: &str, detail: String, advice: &str| {
+        found.push(Finding::problem("gpu", code, detail, advice));
+    };
+    for problem in gpus.problems.iter().filter(|problem| problem.is_warning) {
+        add(problem.code, problem.detail.clone(), problem.hint);
+    }
+    for device in &gpus.devices {
+        let ordinal = device.ordinal;
+        if let Some(error) = &device.error {
+            let advice = "check `nvidia-smi` and the kernel log, then restart the node; it serves without this GPU until then";
+            add(
+                "gpu_lost",
+                format!("GPU {ordinal} is lost: {error}"),
+                advice,
+            );
+        }
+        if device.out_of_memory > 0 {
+            let detail = format!(
+                "allocations that GPU {ordinal} refused: {}",
+                device.out_of_memory
+            );
+            let advice =
+                "lower cache.gpu_bytes_max, or the memory that other processes take on this GPU";
+            add("gpu_out_of_memory", detail, advice);
+        }
+        if device.damaged > 0 {
+            let detail = format!(
+                "blocks from GPU {ordinal} that failed their checksum: {}",
+                device.damaged
+            );
+            let advice =
+                "check the GPU with `nvidia-smi -q -d ECC`, or select another with cache.device";
+            add("gpu_blocks_damaged", detail, advice);
+        }
+    }
+}
+
+fn disk(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
+    let advice = "check the free space, the permissions and the device of persistence.path";
+    let check = figures
+        .checks
+        .iter()
+        .find(|check| check.name == "persistence");
+    if let Some(check) = check.filter(|_| figures.persistence == "unhealthy") {
+        found.push(Finding::problem(
+            "disk",
+            "disk_failed",
+            check.detail.clone(),
+            advice,
+        ));
+    } else if let Some(disk) = &figures.disk
+        && disk.write_errors + disk.damaged > 0
+    {
+        let detail = format!(
+            "failed writes: {}; damaged blocks: {}",
+            disk.write_errors, disk.damaged
+        );
+        found.push(Finding::problem("disk", "disk_errors", detail, advice));
+    }
+    let settings = &state.settings;
+    for (key, folder) in [
+        ("node.data", settings.node.data.clone()),
+        ("persistence.path", settings.persistence_path()),
+    ] {
+        let space = folder.and_then(|folder| rustix::fs::statvfs(folder).ok());
+        let free = space.map(|space| space.f_bavail.saturating_mul(space.f_frsize));
+        if let Some(free) = free.filter(|free| *free < FREE_BYTES_MIN) {
+            let detail = format!(
+                "the file system of {key} has {} free",
+                ByteSize(free).display().iec()
+            );
+            let advice = "free some space, lower persistence.bytes_max, or move the folder";
+            found.push(Finding::problem("disk", "disk_space_low", detail, advice));
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Collects this node's part of the overview.
+
+use std::time::Duration;
+
+use ultrakv_actors::{GpuShardReport, WriteCounts};
+use ultrakv_gateway_inference::process::LATENCY_BOUNDS_US;
+use ultrakv_gateway_inference::stats::Figures;
+
+use super::{SAMPLE_TIME, node_checks};
+use crate::overview::{Counters, GpuUsage, Histogram, NodeStats, ServiceUsage, TierUsage};
+use crate::state::AppState;
+
+/// The bound of the last bucket, which includes everything: an hour.
+const LAST_BOUND_US: u64 = 3_600_000_000;
+
+/// This node's statistics; none if its shards do not respond.
+pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
+    let (cluster, deadline) = (&state.cluster, state.clock.deadline(SAMPLE_TIME));
+    let figures = Figures::gather(&state.stats).await;
+    figures.shards.as_ref()?;
+    let writes = cluster.cache().write_counts(deadline).await.ok()?;
+    let uses = cluster.service_uses(deadline).await.ok()?;
+    let gpus = cluster.cache().gpu_report();
+    let services = uses.into_iter().map(|used| ServiceUsage {
+        name: used.services.join(", "),
+        used_bytes: used.block_bytes.saturating_add(used.entry_bytes),
+        quota_bytes: used.bytes_max,
+        blocks: used.blocks,
+    });
+    let devices = gpus.devices.iter().map(|gpu| GpuUsage {
+        name: format!("{} {}", gpu.ordinal, gpu.name),
+        status: gpu.status.to_owned(),
+        used_bytes: gpu.used_bytes,
+        limit_bytes: gpu.limit_bytes,
+        hits: gpu.hits,
+    });
+    Some(NodeStats {
+        boot_id: cluster.boot_id().to_string(),
+        uptime_ms: u64::try_from(state.stats.uptime.elapsed().as_millis()).unwrap_or(u64::MAX),
+        counters: counters(state, &figures, &writes),
+        tiers: tiers(state, &figures, &gpus.devices),
+        gpus: devices.collect(),
+        services: services.collect(),
+        findings: node_checks::findings(state, &figures, &gpus),
+    })
+}
+
+fn counters(state: &AppState, figures: &Figures, writes: &[WriteCounts]) -> Counters {
+    let (process, cache) = (&figures.process, figures.cache());
+    let traffic = state.cluster.block_traffic();
+    let sum = |field: fn(&WriteCounts) -> u64| writes.iter().map(field).sum::<u64>();
+    let disk = figures.disk.as_ref();
+    let evicted = disk.map_or(cache.evicted, |disk| disk.evicted + disk.dropped);
+    let buckets = LATENCY_BOUNDS_US.into_iter().zip(process.latency.buckets);
+    Counters {
+        request_hits: process.cached_requests + process.prefix_hits,
+        request_misses: process.misses,
+        request_errors: process.errors,
+        block_hits: traffic.found,
+        blocks_not_found: traffic.not_found,
+        blocks_written: traffic.written,
+        shard_writes: sum(|shard| shard.total),
+        shard_writes_first: sum(|shard| shard.first),
+        blocks_stored: cache.stored,
+        blocks_discarded: evicted + sum(|shard| shard.rejected),
+        blocks_expired: cache.expired,
+        request_latency: buckets
+            .chain([(LAST_BOUND_US, process.latency.count)])
+            .collect(),
+        operation_latency: operation_latency(&state.recorded.render()),
+    }
+}
+
+fn tiers(state: &AppState, figures: &Figures, gpus: &[GpuShardReport]) -> Vec<TierUsage> {
+    let tier = |name: &str, used_bytes, limit_bytes, blocks| TierUsage {
+        name: name.to_owned(),
+        used_bytes,
+        limit_bytes,
+        blocks,
+    };
+    let (cache, budget) = (figures.cache(), state.cluster.budget());
+    let sum = |field: fn(&GpuShardReport) -> u64| gpus.iter().map(field).sum::<u64>();
+    let mut tiers = Vec::new();
+    if !gpus.is_empty() {
+        let (used, limit) = (sum(|gpu| gpu.used_bytes), sum(|gpu| gpu.limit_bytes));
+        tiers.push(tier("gpu", used, limit, sum(|gpu| gpu.blocks)));
+    }
+    tiers.push(tier(
+        "host",
+        cache.usage.bytes,
+        budget.bytes_max,
+        cache.blocks_visible,
+    ));
+    if let Some(disk) = &figures.disk {
+        tiers.push(tier("disk", disk.used_bytes, disk.limit_bytes, disk.blocks));
+    }
+    tiers
+}
+
+/// The histogram `ultrakv_request_seconds`, summed over its operations. The recorder offers it only as text.
+fn operation_latency(metrics: &str) -> Histogram {
+    let bucket = |line: &str| {
+        let labels = line.strip_prefix("ultrakv_request_seconds_bucket{")?;
+        let (bound, count) = labels.rsplit_once("le=\"")?.1.split_once("\"} ")?;
+        let bound = Duration::try_from_secs_f64(bound.parse().ok()?).ok();
+        let bound = bound.and_then(|bound| u64::try_from(bound.as_micros()).ok());
+        Some((bound.unwrap_or(LAST_BOUND_US), count.parse::<u64>().ok()?))
+    };
+    let mut histogram = Histogram::new();
+    for (bound, count) in metrics.lines().filter_map(bucket) {
+        *histogram.entry(bound).or_default() += count;
+    }
+    histogram
+}

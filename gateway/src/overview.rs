@@ -1,0 +1,256 @@
+//! The response of `/v1/overview`, which `ultrakv monitor`, `ultrakv doctor` and the web console read.
+//!
+//! Nodes send each other [`NodeStats`] as JSON, under a name that carries the format's version. Fields may be added to it, since
+//! missing ones have defaults and unknown ones are ignored.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use ultrakv_cluster::JobReport;
+
+/// The whole cluster, as one node gathers it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Overview {
+    /// The cluster's name; none for a standalone node.
+    pub cluster: Option<String>,
+    /// Every member, and the answering node.
+    pub nodes: Vec<NodeOverview>,
+    /// Each tier, summed over the nodes with data.
+    pub tiers: Vec<TierUsage>,
+    /// Each service or share group, summed over the nodes with data.
+    pub services: Vec<ServiceUsage>,
+    /// The jobs that move slots, newest first.
+    pub jobs: Vec<JobReport>,
+    /// The diagnosis, problems first.
+    pub findings: Vec<Finding>,
+}
+
+/// One node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct NodeOverview {
+    /// Its id.
+    pub node_id: String,
+    /// Its name and the start of its id, since names need not be unique.
+    pub label: String,
+    /// `joining`, `up`, `draining` or `down`.
+    pub state: String,
+    /// `leader`, `voter` or `learner`; empty before it is a member.
+    pub role: String,
+    /// Slots that it owns.
+    pub slots_owned: u32,
+    /// Slots that it replicates for another owner.
+    pub slots_followed: u32,
+    /// Its statistics; none if it did not report them in time.
+    pub stats: Option<NodeStats>,
+}
+
+/// What a node reports of itself.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct NodeStats {
+    /// Changes when the node restarts, and its counters with it.
+    pub boot_id: String,
+    /// Time since it started.
+    pub uptime_ms: u64,
+    /// Its counters.
+    pub counters: Counters,
+    /// The tiers that it has.
+    pub tiers: Vec<TierUsage>,
+    /// Its GPUs.
+    pub gpus: Vec<GpuUsage>,
+    /// What the services use of it.
+    pub services: Vec<ServiceUsage>,
+    /// What it finds wrong with itself.
+    pub findings: Vec<Finding>,
+}
+
+/// For each upper bound in microseconds, how many events took at most that long. The last bound includes all events.
+pub type Histogram = BTreeMap<u64, u64>;
+
+/// Counts since a node started.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Counters {
+    /// Inference requests with a response or prefix hit.
+    pub request_hits: u64,
+    /// Inference requests without one.
+    pub request_misses: u64,
+    /// Failed inference requests.
+    pub request_errors: u64,
+    /// Blocks that clients read.
+    pub block_hits: u64,
+    /// Blocks that clients tried to read and did not find.
+    pub blocks_not_found: u64,
+    /// Blocks that clients wrote and that were not cached.
+    pub blocks_written: u64,
+    /// Writes that reached the shards, including copies from other nodes.
+    pub shard_writes: u64,
+    /// Those whose key the shard had never seen; an estimate.
+    pub shard_writes_first: u64,
+    /// Blocks that the shards stored.
+    pub blocks_stored: u64,
+    /// Blocks that left the last tier, or were not admitted, for lack of space.
+    pub blocks_discarded: u64,
+    /// Blocks that expired.
+    pub blocks_expired: u64,
+    /// The latency of inference requests.
+    pub request_latency: Histogram,
+    /// The latency of operations on blocks and entries.
+    pub operation_latency: Histogram,
+}
+
+/// The use of one tier.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct TierUsage {
+    /// `gpu`, `host` or `disk`.
+    pub name: String,
+    /// Bytes in use.
+    pub used_bytes: u64,
+    /// The budget.
+    pub limit_bytes: u64,
+    /// Blocks.
+    pub blocks: u64,
+}
+
+/// One GPU.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct GpuUsage {
+    /// Its number on its node, and its product name.
+    pub name: String,
+    /// `ready` or `lost`.
+    pub status: String,
+    /// Bytes in use.
+    pub used_bytes: u64,
+    /// The budget.
+    pub limit_bytes: u64,
+    /// Blocks that were read from it.
+    pub hits: u64,
+}
+
+/// What a service, or the services of a share group, keep in host memory.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceUsage {
+    /// The services' names.
+    pub name: String,
+    /// Bytes of blocks and entries.
+    pub used_bytes: u64,
+    /// The cluster-wide quota, if there is one.
+    pub quota_bytes: Option<u64>,
+    /// Blocks.
+    pub blocks: u64,
+}
+
+/// One result of the diagnosis.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Finding {
+    /// Its stable code.
+    pub code: String,
+    /// `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips` or `disk`.
+    pub check: String,
+    /// False for a note, which needs no action.
+    pub is_problem: bool,
+    /// The label of the node; none if it concerns the cluster.
+    pub node: Option<String>,
+    /// What was found.
+    pub detail: String,
+    /// What to change.
+    pub advice: String,
+}
+
+impl Counters {
+    /// The sum of both.
+    #[must_use]
+    pub fn plus(&self, other: &Self) -> Self {
+        self.combine(other, u64::saturating_add)
+    }
+
+    /// What was counted after `earlier`.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        self.combine(earlier, u64::saturating_sub)
+    }
+
+    /// Blocks that clients needed and the cache lacked. Some clients try to read such a block; others look it up first, and
+    /// then only write it.
+    #[must_use]
+    pub fn block_misses(&self) -> u64 {
+        self.blocks_not_found.max(self.blocks_written)
+    }
+
+    fn combine(&self, other: &Self, with: fn(u64, u64) -> u64) -> Self {
+        let count = |field: fn(&Self) -> u64| with(field(self), field(other));
+        let histogram = |one: &Histogram, other: &Histogram| -> Histogram {
+            let within = |histogram: &Histogram, bound: u64| {
+                let bucket = histogram.range(..=bound).next_back();
+                bucket.map_or(0, |(_, count)| *count)
+            };
+            let bounds = one.keys().chain(other.keys()).copied();
+            bounds
+                .map(|bound| (bound, with(within(one, bound), within(other, bound))))
+                .collect()
+        };
+        Self {
+            request_hits: count(|of| of.request_hits),
+            request_misses: count(|of| of.request_misses),
+            request_errors: count(|of| of.request_errors),
+            block_hits: count(|of| of.block_hits),
+            blocks_not_found: count(|of| of.blocks_not_found),
+            blocks_written: count(|of| of.blocks_written),
+            shard_writes: count(|of| of.shard_writes),
+            shard_writes_first: count(|of| of.shard_writes_first),
+            blocks_stored: count(|of| of.blocks_stored),
+            blocks_discarded: count(|of| of.blocks_discarded),
+            blocks_expired: count(|of| of.blocks_expired),
+            request_latency: histogram(&self.request_latency, &other.request_latency),
+            operation_latency: histogram(&self.operation_latency, &other.operation_latency),
+        }
+    }
+}
+
+impl Finding {
+    pub(crate) fn problem(check: &str, code: &str, detail: String, advice: &str) -> Self {
+        Self {
+            code: code.to_owned(),
+            check: check.to_owned(),
+            is_problem: true,
+            node: None,
+            detail,
+            advice: advice.to_owned(),
+        }
+    }
+
+    pub(crate) fn note(check: &str, code: &str, detail: String, advice: &str) -> Self {
+        Self {
+            is_problem: false,
+            ..Self::problem(check, code, detail, advice)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn statistics_of_version_1_stay_readable() {
+        let golden: Value = serde_json::from_str(include_str!("overview/stats-v1.json")).unwrap();
+        let stats: NodeStats = serde_json::from_value(golden.clone()).unwrap();
+        assert_eq!(serde_json::to_value(&stats).unwrap(), golden);
+    }
+}

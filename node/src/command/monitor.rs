@@ -1,0 +1,189 @@
+//! `ultrakv monitor`: polls the cluster's overview, and prints lines or shows the dashboard.
+
+mod dashboard;
+mod rates;
+mod screen;
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use serde_json::json;
+use ultrakv_gateway::overview::{Finding, NodeOverview, Overview, TierUsage};
+
+use self::rates::Rates;
+use super::cluster;
+use crate::args::{MonitorArguments, Output};
+use crate::client::NodeClient;
+use crate::exit::Failure;
+use crate::{format, output};
+
+pub(super) async fn run(arguments: &MonitorArguments) -> Result<(), Failure> {
+    let client = cluster::client(&arguments.reach)?;
+    // Only the first request is fatal: a node that restarts later is awaited.
+    let first = fetch(&client).await?;
+    let is_for_people = arguments.reach.output == Output::Table;
+    if arguments.dashboard && is_for_people && io::stdout().is_terminal() {
+        return dashboard::run(&client, first, arguments).await;
+    }
+    let period = if arguments.dashboard {
+        arguments.refresh
+    } else {
+        arguments.interval
+    };
+    let (mut earlier, mut latest) = (Overview::default(), Ok(first));
+    for count in 1_u64.. {
+        let is_last = arguments.count == Some(count);
+        match latest {
+            Ok(overview) => {
+                let text = sample(&earlier, &overview, arguments);
+                // Unlike other commands, this one has to notice that its reader is gone.
+                match writeln!(io::stdout(), "{text}") {
+                    Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
+                    written => {
+                        written.map_err(|error| Failure::caused("writing to stdout", &error))?
+                    }
+                }
+                earlier = overview;
+            }
+            Err(failure) if is_last => return Err(failure),
+            Err(failure) => output::note(&no_data(&failure)),
+        }
+        if is_last {
+            break;
+        }
+        tokio::time::sleep(period).await;
+        latest = fetch(&client).await;
+    }
+    Ok(())
+}
+
+/// Requests the cluster's overview.
+pub(super) async fn fetch(client: &NodeClient) -> Result<Overview, Failure> {
+    client.get("/v1/overview").await?.granted()
+}
+
+/// The text without control characters, which a terminal would obey.
+pub(super) fn printable(text: &str) -> String {
+    text.chars().filter(|letter| !letter.is_control()).collect()
+}
+
+/// A finding in one line, without its advice.
+pub(super) fn describe(finding: &Finding) -> String {
+    let kind = if finding.is_problem {
+        "problem"
+    } else {
+        "note"
+    };
+    let node = finding
+        .node
+        .as_ref()
+        .map_or_else(String::new, |node| format!(" {node}"));
+    format!("{kind}[{}]{node}: {}", finding.code, finding.detail)
+}
+
+fn no_data(failure: &Failure) -> String {
+    printable(&format!(
+        "no data: {}",
+        failure.message.as_deref().unwrap_or_default()
+    ))
+}
+
+/// What is printed of one sample.
+fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments) -> String {
+    let rates = Rates::between(earlier, &overview.nodes);
+    if arguments.reach.output != Output::Table {
+        // One line of JSON, which is also YAML.
+        let start = if arguments.reach.output == Output::Yaml {
+            "--- "
+        } else {
+            ""
+        };
+        return format!("{start}{}", json!({"rates": rates, "overview": overview}));
+    }
+    let mut lines = vec![format!(
+        "{} | {rates} | {}",
+        summary(overview),
+        tiers(&overview.tiers)
+    )];
+    if arguments.verbose {
+        for node in &overview.nodes {
+            lines.push(format!("  {}", node_cells(earlier, node).join(" | ")));
+        }
+        lines.extend(
+            gpu_cells(overview)
+                .iter()
+                .map(|cells| format!("  GPU {}", cells.join(" | "))),
+        );
+        lines.extend(
+            overview
+                .findings
+                .iter()
+                .map(|finding| format!("  {}", describe(finding))),
+        );
+    }
+    let lines: Vec<_> = lines.iter().map(|line| printable(line)).collect();
+    lines.join("\n")
+}
+
+fn summary(overview: &Overview) -> String {
+    let reporting = overview.nodes.iter().filter(|node| node.stats.is_some());
+    let problems = overview
+        .findings
+        .iter()
+        .filter(|finding| finding.is_problem);
+    format!(
+        "nodes {}/{}, problems {}",
+        reporting.count(),
+        overview.nodes.len(),
+        problems.count()
+    )
+}
+
+fn usage(used_bytes: u64, limit_bytes: u64) -> String {
+    format!(
+        "{} of {}",
+        format::bytes(used_bytes),
+        format::bytes(limit_bytes)
+    )
+}
+
+fn tiers(tiers: &[TierUsage]) -> String {
+    let tier =
+        |tier: &TierUsage| format!("{} {}", tier.name, usage(tier.used_bytes, tier.limit_bytes));
+    tiers.iter().map(tier).collect::<Vec<_>>().join(", ")
+}
+
+/// A node's label, state, slots, throughput and memory.
+fn node_cells(earlier: &Overview, node: &NodeOverview) -> [String; 5] {
+    let rates = Rates::between(earlier, std::slice::from_ref(node));
+    let (throughput, memory) = match &node.stats {
+        Some(stats) => (
+            format!("{:.0} ops/s", rates.blocks.per_second),
+            tiers(&stats.tiers),
+        ),
+        None => ("no data".to_owned(), String::new()),
+    };
+    [
+        node.label.clone(),
+        format!("{} {}", node.state, node.role),
+        format!("{} slots", node.slots_owned),
+        throughput,
+        memory,
+    ]
+}
+
+/// Each GPU's node, status, name, hits and memory.
+fn gpu_cells(overview: &Overview) -> Vec<[String; 5]> {
+    let mut rows = Vec::new();
+    for node in &overview.nodes {
+        for gpu in node.stats.iter().flat_map(|stats| &stats.gpus) {
+            rows.push([
+                node.label.clone(),
+                gpu.status.clone(),
+                gpu.name.clone(),
+                format!("{} hits", format::count(gpu.hits)),
+                usage(gpu.used_bytes, gpu.limit_bytes),
+            ]);
+        }
+    }
+    rows
+}
