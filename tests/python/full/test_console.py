@@ -1,0 +1,62 @@
+"""The web console, in Chromium."""
+
+import pathlib
+
+import browser
+import clientlib
+import disklib
+import pytest
+
+pytestmark = pytest.mark.skipif(not browser.CHROMIUM, reason=browser.MISSING)
+MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>"
+# A node refuses names with markup, so the browser adds it to every string of the real responses, and to a job and a finding.
+WITH_MARKUP = f"""{{
+    const real = fetch, markup = {MARKUP!r};
+    fetch = async (...request) => {{
+        const text = await (await real(...request)).text();
+        const body = JSON.parse(text, (_, value) => (typeof value === "string" ? value + markup : value));
+        body.jobs.push({{ id: 1, kind: markup, state: markup, reason: markup, done: 0, total: 1 }});
+        body.findings.push({{ code: markup, node: markup, detail: markup, advice: markup }});
+        return Response.json(body);
+    }};
+}}"""
+TOKEN = "token-of-admin-0123456789"
+
+
+def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str) -> None:
+    with clientlib.start_node(binary, {"services": {"sales": {}}}) as node, browser.visit(f"http://{node.admin}/") as page:
+        page.await_text("No problems")
+        assert "16,384" in page.evaluate("document.getElementById('nodes').innerText")
+        api = disklib.Api(node, "sales")
+        api.store(["a", "b"])
+        page.await_text("sales\t32.0 KiB")
+        clientlib.wait_until(lambda: api.read(["a", "b"]) and "100.0 %" in page.text(), "the hit rate")
+        assert page.evaluate("document.querySelectorAll('#charts path[d*=L]').length") > 0
+        page.evaluate(WITH_MARKUP)
+        page.await_text(f"sales{MARKUP}")
+        for part in ("nodes", "tiers", "jobs", "findings"):
+            assert MARKUP in page.evaluate(f"document.getElementById('{part}').innerText")
+        assert page.evaluate("[document.images.length, document.scripts.length]") == [0, 1]
+        requests = [event["request"] for event in page.events("Network.requestWillBeSent")]
+        expected = {("GET", f"http://{node.admin}/{path}") for path in ("", "v1/overview")}
+        assert {(request["method"], request["url"]) for request in requests if request["url"] != "data:,"} == expected
+        assert page.events("Log.entryAdded") + page.events("Runtime.exceptionThrown") == []
+        # The page's policy refuses markup even from a script.
+        assert page.evaluate("try { document.body.innerHTML = '<b>' } catch (error) { error.name }") == "TypeError"
+        clientlib.kill(node)
+        page.await_text("No data")
+
+
+def test_the_console_shows_nothing_without_the_admin_token(binary: str, tmp_path: pathlib.Path) -> None:
+    tokens = tmp_path / "tokens"
+    tokens.write_text(f"admin {TOKEN}\ndefault token-of-default-0123456789\n")
+    tokens.chmod(0o600)
+    settings = {"node": {"name": "private-name"}, "auth": {"token_file": str(tokens)}}
+    with clientlib.start_node(binary, settings) as node, browser.visit(f"http://{node.admin}/") as page:
+        page.await_text("is not saved")
+        page.submit("token-of-default-0123456789")
+        clientlib.wait_until(lambda: "is not saved" not in page.text() and "Open the console" in page.text(), "the refusal")
+        assert "private-name" not in page.evaluate("document.documentElement.outerHTML")
+        page.submit(TOKEN)
+        page.await_text("private-name")
+        assert page.evaluate("[location.search, document.cookie, localStorage.length, sessionStorage.length]") == ["", "", 0, 0]

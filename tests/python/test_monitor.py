@@ -1,0 +1,81 @@
+"""`ultrakv monitor`, `ultrakv doctor`, and the original system's command line. tests/show/doctor provokes every trouble."""
+
+import json
+import os
+import pty
+import select
+import signal
+import struct
+import subprocess
+import sys
+import termios
+from fcntl import ioctl
+
+import clientlib
+import doctorlib
+import lib
+import pytest
+
+CLI = [sys.executable, str(lib.ROOT / "bulk/core/ultra_adaptive_kv_cache_cli.py")]
+
+
+def environment(node: lib.Node) -> dict[str, str]:
+    return {**os.environ, "ULTRAKV_BIN": str(node.command[0]), "ULTRAKV_URL": clientlib.url(node), "ULTRAKV_ADMIN_URL": node.admin}
+
+
+def cli(node: lib.Node, *arguments: str) -> str:
+    return subprocess.check_output([*CLI, *arguments], env=environment(node), text=True)
+
+
+def test_doctor_tells_new_prefixes_from_lost_blocks_and_accepts_a_cold_cache(binary: str) -> None:
+    with clientlib.start_node(binary, {"cache": doctorlib.SMALL | {"strategy": "lru"}}) as node:
+        assert doctorlib.problems(node) == []
+        doctorlib.use(node, range(200))
+        assert doctorlib.problems(node) == ["hits_low_new_prefixes"]
+        doctorlib.use(node, range(200))
+        assert doctorlib.problems(node) == ["hits_low_memory"]
+    with clientlib.start_node(binary) as node:
+        doctorlib.use(node, range(200))
+        assert "problems: 0" in cli(node, "doctor")
+
+
+def test_without_a_terminal_the_monitor_prints_lines(own_node: lib.Node) -> None:
+    doctorlib.use(own_node, [1, 1, 1, 1])
+    assert json.loads(cli(own_node, "stats", "--json"))["cache"]["blocks"] == 1
+    first, node, second, _ = cli(own_node, "monitor", "--dashboard", "--refresh", "0.1", "--verbose", "--count", "2").splitlines()
+    assert ("block hits 75.0 %" in first, "16384 slots" in node, "block hits -" in second) == (True, True, True)
+    assert json.loads(cli(own_node, "monitor", "--count", "1", "-o", "json"))["rates"]["blocks"]["p99_ms"] > 0
+    with subprocess.Popen([*CLI, "monitor", "--interval", "0.1"], env=environment(own_node), stdout=subprocess.PIPE) as monitor:
+        assert monitor.stdout and monitor.stdout.readline()
+        monitor.stdout.close()
+        assert monitor.wait(60) == 0
+
+
+@pytest.mark.parametrize("ending", [b"q", b"\x03", signal.SIGTERM])
+def test_the_dashboard_restores_the_terminal(node: lib.Node, ending: bytes | int) -> None:
+    screen, terminal = pty.openpty()
+    ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 24, 80, 0, 0))
+    modes = termios.tcgetattr(terminal)
+
+    def read_until(text: bytes) -> None:
+        shown = b""
+        while text not in shown:
+            assert select.select([screen], [], [], 60)[0], shown
+            shown += os.read(screen, 1 << 16)
+
+    command = [*CLI, "monitor", "--dashboard"]
+    with subprocess.Popen(command, env=environment(node), stdin=terminal, stdout=terminal, start_new_session=True) as monitor:
+        try:
+            read_until(b"16384")
+            assert termios.tcgetattr(terminal) != modes
+            if isinstance(ending, bytes):
+                os.write(screen, ending)
+            else:
+                monitor.send_signal(ending)
+            # Leaves the alternate screen.
+            read_until(b"\x1b[?1049l")
+            assert (monitor.wait(60), termios.tcgetattr(terminal)) == (0, modes)
+        finally:
+            monitor.kill()
+            os.close(screen)
+            os.close(terminal)
