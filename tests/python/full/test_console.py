@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.skipif(not browser.CHROMIUM, reason=browser.MISSING)
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>"
-# A node refuses names with markup, so the browser adds it to every string of the real responses, and to a job and a finding.
+# Few fields can hold markup, so the browser adds it to every string of the real responses, and to a job and a finding.
 WITH_MARKUP = f"""{{
     const real = fetch, markup = {MARKUP!r};
     fetch = async (...request) => {{
@@ -24,8 +24,10 @@ TOKEN = "token-of-admin-0123456789"
 
 
 def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str) -> None:
-    with clientlib.start_node(binary, {"services": {"sales": {}}}) as node, browser.visit(f"http://{node.admin}/") as page:
-        page.await_text("No problems")
+    service = "<img src><script>x</script>"
+    started = clientlib.start_node(binary, {"services": {"sales": {}}}, arguments=["--set", f"services.{service}.weight=1"])
+    with started as node, browser.visit(f"http://{node.admin}/") as page:
+        page.await_text(service)
         assert "16,384" in page.evaluate("document.getElementById('nodes').innerText")
         api = disklib.Api(node, "sales")
         api.store(["a", "b"])
