@@ -9,6 +9,7 @@ mod certificates;
 mod database;
 mod embedded;
 mod gateway;
+pub mod overview;
 mod routes;
 pub mod state;
 pub mod telemetry;

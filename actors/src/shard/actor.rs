@@ -2,8 +2,8 @@
 //!
 //! Its state is behind a lock, so that between two messages a caller can give the guest a turn on its own thread.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::{Mutex, oneshot};
@@ -44,7 +44,7 @@ impl Actor for ShardActor {
         // The life before this one may still be giving its memory back.
         let memory = Arc::clone(&link.port.memory).lock_owned().await;
         let shared = Arc::new_cyclic(|state| {
-            let (life, end) = Life::new(boot_id, myself, state.clone());
+            let (life, end) = Life::new(boot_id, myself, Weak::clone(state));
             Mutex::new(ShardState::new(link, life, end, memory))
         });
         let mut state = shared.lock().await;
@@ -146,6 +146,7 @@ impl Actor for ShardActor {
             ShardMsg::Resize(ask) => answer(state, ask, |state, ()| state.settle_budget()),
             ShardMsg::Adopt(ask) => answer(state, ask, |state, ()| state.adopt()),
             ShardMsg::Paging(ask) => answer(state, ask, |state, ()| state.shard.paging()),
+            ShardMsg::Writes(ask) => answer(state, ask, |state, ()| state.writes.counts()),
             ShardMsg::Stats(ask) => answer(state, ask, |state, ()| state.report()),
             ShardMsg::Uses(ask) => answer(state, ask, |state, places| {
                 state.learn_quotas();
@@ -298,6 +299,18 @@ fn holds(state: &ShardState, condition: Condition) -> bool {
 
 /// Reserves pages for a new block; `None` if they are free only after a demotion.
 fn admit(state: &mut ShardState, wish: &Reserve) -> Option<Reserved> {
+    let reserved = try_admit(state, wish)?;
+    // A block that moves between tiers was not missed, and a refused one may be retried.
+    if matches!(wish.condition, Condition::None | Condition::After(_))
+        && matches!(reserved, Reserved::Pages(_) | Reserved::NotAdmitted)
+    {
+        let is_admitted = matches!(reserved, Reserved::Pages(_));
+        state.writes.record(&wish.block.key, is_admitted);
+    }
+    Some(reserved)
+}
+
+fn try_admit(state: &mut ShardState, wish: &Reserve) -> Option<Reserved> {
     let key = wish.block.key;
     let is_resident = || state.shard.contains(&key, state.link.port.clock.now());
     if !state.link.arenas.is_open(wish.block.arena)
