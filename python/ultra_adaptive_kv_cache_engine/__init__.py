@@ -7,12 +7,15 @@ The cache, the model and every setting live in the node; this package asks it ov
     print(answer["result"], answer["cache_hit"])
 """
 
+from .base import BaseKVCache, CachedBlock
 from .config import CacheStrategy, KVCacheConfig
 from .engine import ConfigurationReport, ProcessAnswer, ProcessMetadata, UltraAdaptiveKVCacheEngine
 from .errors import EngineError, EngineUnreachableError, NotBuiltError
 
 __all__ = [
+    "BaseKVCache",
     "CacheStrategy",
+    "CachedBlock",
     "ConfigurationReport",
     "EngineError",
     "EngineUnreachableError",

@@ -35,6 +35,7 @@ class Backups:
 
     def save(self, path: pathlib.Path) -> None:
         """Replaces the file once the whole archive has arrived."""
+        path.parent.mkdir(parents=True, exist_ok=True)
         descriptor, partial = tempfile.mkstemp(prefix=".ultrakv-partial-", dir=path.parent)
         try:
             with open(descriptor, "wb") as file:

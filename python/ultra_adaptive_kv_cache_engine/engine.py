@@ -93,7 +93,8 @@ class UltraAdaptiveKVCacheEngine:
         context: Whom to believe at an ``https://`` door; this machine's authorities without it.
         admin_url: The node's admin listener, which :meth:`persist` and :meth:`load` need. With it, a ``config``
             is applied at once as far as a running node allows: the budget to this node
-            until it restarts, and the strategy with its options to the service on every node, permanently.
+            until it restarts, and the strategy with its options to the service on every node, permanently. Without it and ``url``,
+            backups use ``ULTRAKV_ADMIN_URL``, or else the default node's listener, and nothing is applied.
         admin_token: The token for ``admin_url``.
 
     Raises:
@@ -129,11 +130,11 @@ class UltraAdaptiveKVCacheEngine:
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context), _StayHere())
         self._is_compared = config is None
         self._is_applied = admin_url is not None and config is not None
-        self._backups = None
+        self._service = service
+        self._admin_url = admin_url if url or admin_url is not None else _default_admin_url()
+        self._admin_options = {"token": admin_token, "timeout": timeout, "context": context}
         if admin_url is not None:
-            admin = UltraAdaptiveKVCacheEngine(url=admin_url, token=admin_token, timeout=timeout, context=context)
-            self._backups = _backup.Backups(
-                admin.url, admin._headers, service, admin._opener, timeout, lambda refusal: _problem(refusal, _parsed(refusal)))
+            admin = self._admin()
         if self._is_applied:
             actual = _settings.in_effect(self.get_stats())
             _settings.apply(self.config.settings(), actual, lambda path, body: admin._ask("PUT", path, body))
@@ -238,7 +239,7 @@ class UltraAdaptiveKVCacheEngine:
         The file holds secrets, and only its owner can read it.
 
         Raises:
-            EngineError: When the node refuses; ``admin_url_missing`` without ``admin_url``.
+            EngineError: When the node refuses; ``admin_url_missing`` if no admin listener is known.
             EngineUnreachableError: When the backup did not arrive completely. An existing file is then left as it was.
             OSError: When the file cannot be written.
         """
@@ -251,7 +252,7 @@ class UltraAdaptiveKVCacheEngine:
             The ``services``, and the numbers of ``tokens``, ``entries``, ``blocks``, ``expired`` records and ``refused_blocks``.
 
         Raises:
-            EngineError: When the node refuses, such as with ``backup_damaged``; ``admin_url_missing`` without ``admin_url``.
+            EngineError: When the node refuses, such as with ``backup_damaged``; ``admin_url_missing`` if no admin listener is known.
             EngineUnreachableError: When no answer came.
             OSError: When the file cannot be opened.
         """
@@ -278,11 +279,17 @@ class UltraAdaptiveKVCacheEngine:
             _warnings.warn(message, stacklevel=3)
 
     def _need_backups(self) -> _backup.Backups:
-        if self._backups is None:
+        admin = self._admin()
+        return _backup.Backups(
+            admin.url, admin._headers, self._service, admin._opener, self.timeout, lambda refusal: _problem(refusal, _parsed(refusal)))
+
+    def _admin(self) -> UltraAdaptiveKVCacheEngine:
+        """A client of the admin listener."""
+        if not self._admin_url:
             raise EngineError(
-                "admin_url_missing", "backups need the node's admin listener",
+                "admin_url_missing", "this needs the node's admin listener",
                 'create the engine with admin_url, such as "http://127.0.0.1:7801", and with admin_token if the node has tokens')
-        return self._backups
+        return UltraAdaptiveKVCacheEngine(url=self._admin_url, **self._admin_options)
 
     def _ask(self, method: str, path: str, body: object = None, *, unwell: int | None = None) -> Any:
         """The parsed answer; of failures only that with the status ``unwell``."""
@@ -312,6 +319,14 @@ class UltraAdaptiveKVCacheEngine:
         except ValueError as error:
             raise EngineError(
                 "answer_unreadable", f"{self.url}: the answer is not JSON", "is this the address of an UltraKV node?") from error
+
+
+def _default_admin_url() -> str | None:
+    """The admin listener of the node that is used without ``url``; none if only its main listener is known."""
+    named = os.environ.get("ULTRAKV_ADMIN_URL")
+    if named:
+        return named if "://" in named else f"http://{named}"
+    return None if os.environ.get("ULTRAKV_URL") else "http://127.0.0.1:7801"
 
 
 def _parsed(refusal: urllib.error.HTTPError) -> dict[str, Any]:

@@ -139,7 +139,7 @@ def test_the_schedule_creates_and_prunes(binary, start, tmp_path):
 
 
 def test_python_persists_and_loads(own_node, tmp_path):
-    names, path = fill(own_node, 2), tmp_path / "cache.pt"
+    names, path = fill(own_node, 2), tmp_path / "new/cache.pt"
     engine = UltraAdaptiveKVCacheEngine(url=clientlib.url(own_node), admin_url=f"http://{own_node.admin}")
     engine.persist(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600

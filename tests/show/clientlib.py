@@ -23,6 +23,7 @@ PATIENT_CLUSTER = {"heartbeat_ms": 250, "election_ms_min": 800, "election_ms_max
 
 def binary():
     """ULTRAKV_BIN, or else a release build. Clears the ULTRAKV_ variables, which a node would take for settings."""
+    os.environ.pop("DATABASE_URL", None)
     variables = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("ULTRAKV_")}
     return variables.get("ULTRAKV_BIN") or lib.build() / "ultrakv"
 
@@ -121,11 +122,11 @@ def metric(node, name):
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith((f"{name} ", f"{name}{{")))
 
 
-def certificate(folder):
+def certificate(folder, *options):
     """The files of a self-signed certificate for 127.0.0.1 and of its key. Needs `openssl`."""
     cert, key = pathlib.Path(folder, "cert.pem"), pathlib.Path(folder, "key.pem")
     request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
-    lib.output("openssl", *request.split(), "-out", cert, "-keyout", key)
+    lib.output("openssl", *request.split(), *options, "-out", cert, "-keyout", key)
     return str(cert), str(key)
 
 
