@@ -219,6 +219,8 @@ impl Fill {
             }
             filled.push(is_filled);
         }
+        let copied = wanted.len() - missing.len();
+        self.cluster.count_reads(copied, copied);
         if !missing.is_empty() {
             // On another GPU, on disk or on another node, or in a codec that only the host decodes.
             let lent = self.cluster.lend(domain, &missing, false, self.deadline);
