@@ -154,7 +154,7 @@ impl Figures {
                 _ => "unhealthy",
             },
             disk,
-            bytes_max: sources.settings.cache.bytes_max,
+            bytes_max: sources.cluster.budget().bytes_max,
             tokens_max: sources.settings.cache.tokens_max,
             checks,
             actors: sources.cluster.actors(),
