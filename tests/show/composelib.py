@@ -21,13 +21,17 @@ PORTS = ["ULTRAKV_HTTP_PORT", "ULTRAKV_ADMIN_PORT", "PROMETHEUS_PORT", *(f"ULTRA
 class Checkout:
     """Its containers, volumes and image are removed when the `with` block ends. Host ports are free ones."""
 
-    def __init__(self, binary):
+    def __init__(self, binary, clone=False):
+        """With `clone`, the folder is a clone of HEAD, and otherwise a copy of what the recipe needs."""
         self.temporary = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         self.folder = pathlib.Path(self.temporary.name)
-        for name in ("config/templates", "deploy", "docker", "scripts"):
-            shutil.copytree(lib.ROOT / name, self.folder / name, ignore=shutil.ignore_patterns("bin", "secrets", "tokens"))
-        for name in ("docker-compose.yml", ".dockerignore"):
-            shutil.copy(lib.ROOT / name, self.folder)
+        if clone:
+            lib.output("git", "clone", "--quiet", lib.ROOT, self.folder)
+        else:
+            for name in ("config/templates", "deploy", "docker", "scripts"):
+                shutil.copytree(lib.ROOT / name, self.folder / name, ignore=shutil.ignore_patterns("bin", "secrets", "tokens"))
+            for name in ("docker-compose.yml", ".dockerignore"):
+                shutil.copy(lib.ROOT / name, self.folder)
         (self.folder / "docker/bin").mkdir()
         shutil.copy(binary, self.folder / "docker/bin/ultrakv")
         base, tools = (lib.output(lib.ROOT / "tests/base-image", *packages).strip() for packages in ([], ["nginx,prometheus"]))
