@@ -47,7 +47,7 @@ pub trait ShardGuest: Send {
         false
     }
 
-    /// Itself, if it supports [`GuestPort::try_turn`].
+    /// Returns `self` if the extension supports [`GuestPort::try_step`].
     fn as_any(&mut self) -> Option<&mut dyn Any> {
         None
     }
@@ -134,12 +134,12 @@ impl GuestPort {
         life.put_in(GuestMessage { body, permit })
     }
 
-    /// Runs a turn of the guest on the caller's thread, which saves a message and two wake-ups. Does nothing if the shard is busy or
-    /// stopped, or its guest is not a `G`. The turn must not wait; a panic in it restarts the shard.
-    pub fn try_turn<G: Any>(&self, turn: impl FnOnce(&mut G, &mut GuestWorld<'_>)) {
-        self.port.try_visit(|guest, world| {
+    /// Runs the shard extension on the caller's thread, which saves a message and two wake-ups. Does nothing if the shard is busy or
+    /// stopped, or its extension is not a `G`. The step must not wait; a panic in it restarts the shard.
+    pub fn try_step<G: Any>(&self, step: impl FnOnce(&mut G, &mut GuestWorld<'_>)) {
+        self.port.try_step(|guest, world| {
             if let Some(guest) = guest.as_any().and_then(<dyn Any>::downcast_mut) {
-                turn(guest, world);
+                step(guest, world);
             }
         });
     }

@@ -242,7 +242,7 @@ impl Entries {
         self.occupy(id, (at, key), entry);
     }
 
-    /// Stores an entry in the place of another.
+    /// Replaces an entry, keeping its key and id.
     pub(crate) fn replace(&mut self, id: EntryId, entry: Entry) {
         self.clock += 1;
         if let Some(old) = self.vacate(id) {
@@ -251,7 +251,7 @@ impl Entries {
         }
     }
 
-    /// Puts an entry into an empty place, and charges it.
+    /// Stores an entry under a vacant id, and charges it.
     fn occupy(&mut self, id: EntryId, (at, key): (EntryBox, Arc<[u8]>), entry: Entry) {
         let owned = self.owned.entry(EntryOwner::of(&key)).or_default();
         let place = Place {

@@ -1,6 +1,6 @@
 //! The shard actor: turns each message into one or two events and one response. Once running, it must never wait.
 //!
-//! Its state is behind a lock, so that between two messages a caller can give the guest a turn on its own thread.
+//! Its state is behind a lock, so that between two messages a caller can run the shard extension on its own thread.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -66,7 +66,7 @@ impl Actor for ShardActor {
         let mut locked = shared.lock().await;
         let (state, mut goes_on) = (&mut *locked, false);
         if std::mem::replace(&mut state.is_in_step, true) {
-            return Err("the guest panicked on a caller's thread".into());
+            return Err("the shard extension panicked on a caller's thread".into());
         }
         match message {
             ShardMsg::Match(ask) => answer(state, ask, match_chain),
@@ -405,6 +405,7 @@ fn evict(state: &mut ShardState, turn: Turn) -> Relief {
     state.link.port.turns.fetch_add(1, Ordering::SeqCst);
     state.feed(Event::Tick);
     if !turn.begun {
+        state.forget_ended_leases();
         state.visit(|guest, world| guest.tick(world));
     }
 

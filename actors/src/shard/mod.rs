@@ -18,6 +18,7 @@ mod meters;
 mod port;
 mod report;
 mod state;
+mod timed;
 mod writes;
 
 pub(crate) use actor::{ShardActor, ShardLink};

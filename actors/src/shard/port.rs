@@ -130,8 +130,8 @@ impl ShardPort {
         self.life.load_full().ok_or(RequestError::Stopped)
     }
 
-    /// Gives the guest a turn on this thread, unless the shard is busy or has stopped.
-    pub(crate) fn try_visit(&self, turn: impl FnOnce(&mut dyn ShardGuest, &mut GuestWorld<'_>)) {
+    /// Runs the shard extension on this thread, unless the shard is busy or has stopped.
+    pub(crate) fn try_step(&self, step: impl FnOnce(&mut dyn ShardGuest, &mut GuestWorld<'_>)) {
         let life = self.life.load();
         let Some(shared) = life.as_ref().and_then(|life| life.state.upgrade()) else {
             return;
@@ -144,7 +144,7 @@ impl ShardPort {
         if std::mem::replace(&mut state.is_in_step, true) {
             return;
         }
-        match catch_unwind(AssertUnwindSafe(|| state.visit(turn))) {
+        match catch_unwind(AssertUnwindSafe(|| state.visit(step))) {
             Ok(_) => state.is_in_step = false,
             // The actor fails at its next message, and is restarted.
             Err(_) => state.life.wake_guest(),

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedMutexGuard, watch};
 use ultrakv_cache::{
-    ArenaId, BlockKey, Budget, Effect, Event, Extents, Fit, Lent, ListPage, PageRange, Shard,
-    ShardConfig, Term, Ticket,
+    ArenaId, Budget, Effect, Event, Extents, Fit, Lent, ListPage, PageRange, Shard, ShardConfig,
+    Ticket,
 };
 
 use super::arenas::{Arenas, ShardQuotas};
@@ -20,6 +20,7 @@ use super::message::{BlockPage, ShardMsg};
 use super::meters::Meters;
 use super::port::{Life, ShardPort};
 use super::report::{PolicyReport, ShardReport};
+use super::timed::TimedLeases;
 use super::writes::Writes;
 use crate::device::{Claim, Pages, Region, TierError};
 use crate::eviction::EvictionPort;
@@ -58,6 +59,7 @@ pub(crate) struct ShardState {
     /// How many blocks had been stored when the limits last came down.
     stored_when_cut: Option<u64>,
     pub(super) meters: Meters,
+    pub(super) timed: TimedLeases,
     pub(super) writes: Writes,
     /// The eviction actor is looking at this shard: it need not be told of pressure. Were it told, a shard in which nothing
     /// can go would have it come back at once, for ever.
@@ -104,6 +106,7 @@ impl ShardState {
             settled: Some(budget),
             stored_when_cut: None,
             meters,
+            timed: TimedLeases::new(),
             writes: Writes::default(),
             has_turn: false,
             is_ticking: false,
@@ -323,29 +326,6 @@ impl ShardState {
             blocks,
             next,
         }
-    }
-
-    /// Leases blocks of an arena until a time is over, whatever becomes of who asked; tells which there are.
-    pub(super) fn lease(&mut self, arena: ArenaId, keys: Vec<BlockKey>, ms: u32) -> Vec<bool> {
-        let effect = self.ask(|ticket| Event::Get {
-            ticket,
-            keys,
-            is_use: false,
-            // Nobody touches the pages through such a lease, so time may end it.
-            term: Term::Timed { ms },
-        });
-        let Effect::Lent { blocks, .. } = effect else {
-            unreachable!("{effect:?} is no loan of blocks")
-        };
-        let mut held = Vec::with_capacity(blocks.len());
-        for lent in blocks {
-            let is_theirs = lent.as_ref().is_some_and(|lent| lent.arena == arena);
-            if let Some(lent) = lent.filter(|_| !is_theirs) {
-                self.feed(Event::Release { lease: lent.lease });
-            }
-            held.push(is_theirs);
-        }
-        held
     }
 
     /// Brings the limits to where they should be: where they were ordered to, less what readers hold of earlier lives. What is

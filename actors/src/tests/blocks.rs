@@ -98,6 +98,18 @@ async fn a_reader_keeps_its_bytes_when_the_block_is_dropped_under_it() {
 }
 
 #[tokio::test]
+async fn a_block_has_one_timed_lease_however_often_it_is_leased() {
+    let rig = Rig::start(plan(1 << 20, 1)).await;
+    let chain = rig.chain(1, 1);
+    rig.put_chain(&chain).await;
+    for ms in [30_000, 60_000, 1] {
+        let present = rig.cache.lease(&rig.domain, &chain, ms, rig.deadline());
+        assert_eq!(present.await, Ok(vec![true]));
+        assert_eq!(rig.stats().await[0].stats.leases, 1);
+    }
+}
+
+#[tokio::test]
 async fn pins_hold_blocks_over_a_flood() {
     let rig = Rig::start(plan(MIB, 2)).await;
     let chain = rig.chain(1, 2);

@@ -161,13 +161,13 @@ async fn every_life_of_a_shard_has_one_guest_and_begins_without_entries() {
 }
 
 #[tokio::test]
-async fn a_caller_takes_a_turn_only_while_the_shard_is_idle_and_a_panic_in_it_restarts_the_shard() {
+async fn a_caller_runs_a_step_only_while_the_shard_is_idle_and_a_panic_in_it_restarts_the_shard() {
     let rig = Rig::start(plan(1 << 20, 1)).await;
     assert_eq!(rig.shelve(&[0], Bytes::new()).await, Ok(true));
     let port = rig.port(&[0]);
     let is_stored = || {
         let mut found = None;
-        port.try_turn(|_: &mut Shelf, world| found = Some(world.entries.get(AT, &[0]).is_some()));
+        port.try_step(|_: &mut Shelf, world| found = Some(world.entries.get(AT, &[0]).is_some()));
         found
     };
     assert_eq!(is_stored(), Some(true));
@@ -176,9 +176,11 @@ async fn a_caller_takes_a_turn_only_while_the_shard_is_idle_and_a_panic_in_it_re
     drop(stall);
     rig.shelved(&[0]).await.unwrap();
 
-    port.try_turn(|_: &mut Shelf, _| panic!("told to panic"));
+    port.try_step(|_: &mut Shelf, _| panic!("told to panic"));
     assert_eq!(is_stored(), None, "the state was used after a panic");
+    let deadline = rig.deadline();
     while rig.shelved(&[0]).await != Ok(None) {
+        assert!(!deadline.passed(rig.node.clock().now()), "no restart");
         tokio::task::yield_now().await;
     }
     assert_eq!(is_stored(), Some(false));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ultrakv_actors::BootId;
 use ultrakv_cache::BlockKey;
 use ultrakv_wire::NodeId;
 
@@ -15,13 +16,20 @@ pub(super) struct Drain {
     pub(super) had_unwanted: bool,
     /// Whether a round has left no block behind, in any tier.
     pub(super) is_copied: bool,
-    handed_over: BTreeMap<NodeId, BTreeSet<BlockKey>>,
+    /// For each receiver, its shards' incarnations when it took the first block, and the keys.
+    handed_over: BTreeMap<NodeId, (Vec<BootId>, BTreeSet<BlockKey>)>,
 }
 
 impl Drain {
     /// Notes that a node has taken a block.
-    pub(super) fn note(&mut self, node: NodeId, key: BlockKey) {
-        let keys = self.handed_over.entry(node).or_default();
+    pub(super) fn note(
+        &mut self,
+        node: NodeId,
+        key: BlockKey,
+        boots: impl FnOnce() -> Vec<BootId>,
+    ) {
+        let receiver = self.handed_over.entry(node);
+        let (_, keys) = receiver.or_insert_with(|| (boots(), BTreeSet::new()));
         if keys.len() < HANDED_OVER_MAX {
             keys.insert(key);
         }
@@ -30,11 +38,32 @@ impl Drain {
     /// Whether a node has taken a block, even if it has evicted it since.
     pub(super) fn was_taken(&self, node: NodeId, key: &BlockKey) -> bool {
         let keys = self.handed_over.get(&node);
-        keys.is_some_and(|keys| keys.contains(key))
+        keys.is_some_and(|(_, keys)| keys.contains(key))
     }
 
-    /// Forgets what the nodes that are away have taken, since they may come back empty.
-    pub(super) fn forget(&mut self, is_away: impl Fn(NodeId) -> bool) {
-        self.handed_over.retain(|node, _| !is_away(*node));
+    /// Forgets what a node has taken if it has restarted, or is away and so has no incarnations.
+    pub(super) fn forget(&mut self, boots: impl Fn(NodeId) -> Option<Vec<BootId>>) {
+        self.handed_over
+            .retain(|node, (known, _)| boots(*node).is_some_and(|it| it == *known));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receiver_that_restarted_has_taken_nothing() {
+        let (node, key) = (
+            NodeId::from_u128(1),
+            BlockKey::from_bytes(Default::default()),
+        );
+        let boots = |boot| vec![BootId::from_u128(boot)];
+        let mut drain = Drain::default();
+        drain.note(node, key, || boots(1));
+        drain.forget(|_| Some(boots(1)));
+        assert!(drain.was_taken(node, &key));
+        drain.forget(|_| Some(boots(2)));
+        assert!(!drain.was_taken(node, &key));
     }
 }

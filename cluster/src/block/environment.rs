@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
-use ultrakv_actors::DomainTag;
+use ultrakv_actors::{BootId, DomainTag};
 use ultrakv_cache::ArenaId;
 use ultrakv_cluster_protocol::directory::{Applied, Directory};
 use ultrakv_wire::NodeId;
@@ -33,6 +33,11 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
 
     /// How a node stands; also this one.
     fn standing(&self, node: NodeId) -> Standing;
+
+    /// The incarnations of a node's shards. They change when it may have lost its blocks.
+    fn shard_boots(&self, _node: NodeId) -> Vec<BootId> {
+        Vec::new()
+    }
 
     /// Told whenever targets or standings change.
     fn changes(&self) -> watch::Receiver<u64>;

@@ -252,7 +252,8 @@ impl Inner {
         round.again_at = None;
         round.at = Some((0, Some(0)));
         round.waiting = Waiting::default();
-        round.drain.forget(|node| self.is_away(node));
+        let boots = |node| (!self.is_away(node)).then(|| parts.layout.shard_boots(node));
+        round.drain.forget(boots);
         round.began_at = now;
         round.is_for_drain = is_draining;
         (round.copied, round.unwanted) = (0, 0);
@@ -453,7 +454,8 @@ impl Inner {
         round.unwanted += unwanted + known + unlisted;
         round.lacks.add(fates.lacks);
         for (node, key) in fates.taken.into_iter().filter(|_| view.is_draining) {
-            round.drain.note(node, key);
+            let boots = || self.parts.layout.shard_boots(node);
+            round.drain.note(node, key, boots);
         }
         drop(round);
         fates.sent_bytes

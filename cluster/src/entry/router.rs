@@ -259,7 +259,7 @@ impl EntryRouter {
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
         let bytes = parcel.payload.len();
         let (shared, (Request { epoch, key, op, .. }, ack)) = (&self.inner.shared, &request);
-        // A sender with an older epoch is told the newer one.
+        // A sender with an older epoch is redirected by the replica.
         let at_once = match shared.words.is_newer(slot, *epoch) {
             false => shared.ask_now(slot, (key, op), *ack, deadline).await,
             true => None,

@@ -71,6 +71,12 @@ impl BlockLayout for ClusterView {
         }
     }
 
+    fn shard_boots(&self, node: NodeId) -> Vec<ultrakv_actors::BootId> {
+        let view = self.consensus.view();
+        let record = view.members().get(node).into_iter();
+        record.flat_map(|it| it.shards.values().copied()).collect()
+    }
+
     fn changes(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }

@@ -233,7 +233,7 @@ fn is_refusal(response: &Response) -> bool {
     is_ours && matches!(response.status().as_u16(), 401 | 403 | 421)
 }
 
-/// What a panic in a handler is answered with. The panic itself was logged by the panic hook, within the request's span.
+/// What a panic in a handler is answered with. The panic itself was logged by the panic hook.
 #[expect(
     clippy::needless_pass_by_value,
     reason = "it takes what `catch_unwind` returns"

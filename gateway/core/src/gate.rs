@@ -45,7 +45,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// Whose it is.
+    /// The account's caller.
     #[must_use]
     pub const fn caller(&self) -> &Caller {
         &self.caller

@@ -170,7 +170,7 @@ pub fn connections_max(door: Door, asked: u32) -> usize {
 }
 
 impl Limits {
-    /// Holds a request to the bounds.
+    /// Passes a request on, within the limits on concurrency, body size and time.
     pub(crate) async fn hold<F: Future<Output = Response>>(
         &self,
         request: Request,

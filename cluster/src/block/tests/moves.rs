@@ -277,7 +277,7 @@ async fn a_drain_ends_though_every_copy_is_evicted_and_every_round_finds_a_new_b
         tokio::select! {
             () = rig.until_listed(sent, 2) => {}
             () = until_drained(&rig, A) => {
-                assert_eq!(rig.members[A].mover.progress().moved_blocks, moved);
+                assert_eq!(rig.members[A].mover.progress().moved_blocks, moved.max(1));
                 return;
             }
         }

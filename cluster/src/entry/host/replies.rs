@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use ultrakv_actors::GuestPermit;
 use ultrakv_cluster_protocol::replica::Answer;
 
-/// The ticket of a request whose caller runs the turn itself.
+/// The ticket of a request whose caller runs the step itself.
 pub(super) const DIRECT: u64 = 0;
 
 /// Waits for an answer, with the right to do so.

@@ -47,7 +47,7 @@ struct SlotUpdates {
 #[derive(Debug)]
 pub(in crate::entry) struct SlotStates {
     slots: Vec<ArcSwapOption<SlotWord>>,
-    /// The epoch of each slot's word, which every request checks.
+    /// The latest epoch of each slot, which every request checks.
     epochs: Vec<AtomicU64>,
     /// Held while a word is compared with its predecessor and replaced.
     writing: Mutex<()>,

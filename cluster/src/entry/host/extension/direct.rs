@@ -27,7 +27,7 @@ pub(in crate::entry) struct Direct<'a> {
 }
 
 impl Shared {
-    /// Answers those calls that need no wait, in one turn of each shard. The names are in the domain of `scope`.
+    /// Answers those calls that need no wait, in one step of each shard. The names are in the domain of `scope`.
     pub(in crate::entry) fn serve_now(
         &self,
         scope: &Key,
@@ -40,7 +40,7 @@ impl Shared {
                 .iter()
                 .any(|call| self.shard_of(call.slot) == Some(shard))
             {
-                port.try_turn(|extension: &mut ShardExtension, world| {
+                port.try_step(|extension: &mut ShardExtension, world| {
                     if !deadline.passed(world.now) {
                         extension.serve(scope, calls, ack, world);
                     }
@@ -107,12 +107,12 @@ impl ShardExtension {
         ack: EntryAck,
         world: &mut GuestWorld<'_>,
     ) {
-        // The actor is woken for a new roll, and takes it up first.
+        // The actor must first apply a change of the members or the purged domains.
         let is_current = Arc::ptr_eq(&self.shared.words.roll(), &self.roll);
         if !is_current || self.logging.is_closed || self.roll.retired.contains(&scope.tag()) {
             return;
         }
-        // Every call began before this check, and only this turn changes the shard. So each read takes effect here. The epochs are
+        // Every call began before this check, and only this step changes the shard. So each read takes effect here. The epochs are
         // compared afterwards, for the reason that `SlotTenure` gives.
         if scope.is_group() || !self.shared.links.tenure.is_held() {
             return;
@@ -142,7 +142,7 @@ impl ShardExtension {
                     },
                     op: call.op.clone(),
                 };
-                // What the caller is told after a panic.
+                // The caller's answer if the step panics.
                 call.answer = Some(Answer::Unknown);
                 self.handle_one(call.slot, Event::Requests(vec![request]), world);
                 call.answer = Some(self.desk.direct.take().unwrap_or(Answer::Unknown));

@@ -13,11 +13,12 @@ use crate::network::dispatch::NoPeers;
 
 type Act = Box<dyn FnOnce() + Send>;
 
-/// A stand-in for Raft that decides nothing, with a tenure that never expires.
+/// A stand-in for Raft that decides nothing, with a tenure that expires on request.
 #[derive(Default)]
 struct IdleRaft {
     /// What happens right before the tenure is asked for, once.
     meanwhile: Mutex<Option<Act>>,
+    has_expired: Mutex<bool>,
 }
 
 impl Proposer for IdleRaft {
@@ -34,7 +35,7 @@ impl Tenured for IdleRaft {
         if let Some(act) = act {
             act();
         }
-        true
+        !*self.has_expired.lock()
     }
 }
 
@@ -267,6 +268,12 @@ async fn a_caller_reads_nothing_of_a_slot_that_was_lost_or_a_domain_that_was_pur
         rig.ask(slot);
         assert!(rig.serve_now(slot, Op::Get, EntryAck::All).is_some());
     }
+    *rig.still.has_expired.lock() = true;
+    assert_eq!(rig.serve_now(3, Op::Get, EntryAck::All), None);
+    *rig.still.has_expired.lock() = false;
+    rig.guest.logging.is_closed = true;
+    assert_eq!(rig.serve_now(3, Op::Get, EntryAck::All), None);
+    rig.guest.logging.is_closed = false;
     let host = rig.host.clone();
     *rig.still.meanwhile.lock() = Some(Box::new(move || host.learn([word(3, 2, 2)])));
     assert_eq!(rig.serve_now(3, Op::Get, EntryAck::All), None);
