@@ -485,7 +485,7 @@ impl Default for LimitSettings {
             rates: true,
             service_rate: Rate::per_minute(100),
             engine_rate: Rate::per_minute(60_000),
-            block_rate: Rate::per_minute(600_000_000),
+            block_rate: Rate::per_minute(3_000_000),
             admin_rate: Rate::per_minute(60_000),
             proof_rate: Rate::per_minute(60),
         }

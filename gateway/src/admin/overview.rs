@@ -61,13 +61,17 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
     let status = sources.cluster.status();
     let (ids, mut nodes): (Vec<_>, Vec<_>) = nodes(&sources.cluster, &status).into_iter().unzip();
     let reports = join_all(ids.into_iter().map(|id| stats_of(&sources, id))).await;
-    for (node, stats) in nodes.iter_mut().zip(reports) {
-        node.stats = stats;
+    let mut stalled = Vec::new();
+    for (node, report) in nodes.iter_mut().zip(reports) {
+        if report.as_ref().is_some_and(|json| json.is_empty()) {
+            stalled.push(node.node_id.clone());
+        }
+        node.stats = report.and_then(|json| serde_json::from_slice(&json).ok());
     }
     let mut overview = Overview {
         cluster: status.cluster.clone(),
         jobs: sources.cluster.jobs(),
-        findings: cluster_checks::findings(&status, &nodes),
+        findings: cluster_checks::findings(&status, &nodes, &stalled),
         ..Overview::default()
     };
     for node in &nodes {
@@ -79,15 +83,14 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
     Json(Overview { nodes, ..overview })
 }
 
-async fn stats_of(sources: &Sources, node: NodeId) -> Option<NodeStats> {
+/// A node's statistics as JSON, which is empty if its shards do not respond. None if the node itself does not.
+async fn stats_of(sources: &Sources, node: NodeId) -> Option<Vec<u8>> {
     let cluster = &sources.cluster;
-    let json = if node == cluster.node_id() {
-        (sources.reporter)().await
-    } else {
-        let deadline = cluster.clock().deadline(GATHER_TIME);
-        cluster.stats_of(node, deadline).await.ok()?
-    };
-    serde_json::from_slice(&json).ok()
+    if node == cluster.node_id() {
+        return Some((sources.reporter)().await);
+    }
+    let deadline = cluster.clock().deadline(GATHER_TIME);
+    cluster.stats_of(node, deadline).await.ok()
 }
 
 /// The members by name, without statistics. This node is among them even before it has joined.

@@ -19,10 +19,12 @@ SET LOCAL statement_timeout = '8s';
 SET LOCAL idle_in_transaction_session_timeout = '8s';
 SET LOCAL client_min_messages = warning";
 
-/// The lock's key is `ultrakv` in ASCII.
+/// The lock's key is `ultrakv` in ASCII. `IF NOT EXISTS` would need the right to create tables even when the schema is current.
 const LOCK_SCHEMA: &str = "
 SELECT pg_advisory_xact_lock(x'756c7472616b76'::bigint);
-CREATE TABLE IF NOT EXISTS ultrakv_migrations (version integer PRIMARY KEY, applied timestamptz NOT NULL DEFAULT now())";
+DO $$ BEGIN IF to_regclass('ultrakv_migrations') IS NULL THEN
+    CREATE TABLE ultrakv_migrations (version integer PRIMARY KEY, applied timestamptz NOT NULL DEFAULT now());
+END IF; END $$";
 
 const SELECT_VERSION: &str = "SELECT coalesce(max(version), 0) FROM ultrakv_migrations";
 

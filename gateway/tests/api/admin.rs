@@ -209,6 +209,7 @@ async fn with_tokens_only_health_answers_strangers_and_only_admin_sees_the_rest(
         "/status",
         "/v1/actors",
         "/v1/backups/status",
+        "/v1/overview",
         "/v1/pins",
         "/v1/policy",
         "/v1/policy/explain?key=a",

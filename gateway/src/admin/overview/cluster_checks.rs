@@ -17,9 +17,14 @@ const REPEATED_MIN: f64 = 0.2;
 /// For this long, a cache that has not lost a block counts as cold.
 const WARM_UP_MS: u64 = 15 * 60 * 1_000;
 
-pub(super) fn findings(status: &ClusterStatus, nodes: &[NodeOverview]) -> Vec<Finding> {
+/// `stalled` has the ids of the nodes whose shards do not respond.
+pub(super) fn findings(
+    status: &ClusterStatus,
+    nodes: &[NodeOverview],
+    stalled: &[String],
+) -> Vec<Finding> {
     let mut found = quorum(status);
-    found.extend(nodes.iter().filter_map(member));
+    found.extend(nodes.iter().filter_map(|node| member(node, stalled)));
     let (mut sum, mut uptime_ms) = (Counters::default(), u64::MAX);
     for stats in nodes.iter().filter_map(|node| node.stats.as_ref()) {
         sum = sum.plus(&stats.counters);
@@ -59,10 +64,14 @@ fn quorum(status: &ClusterStatus) -> Vec<Finding> {
     found
 }
 
-fn member(node: &NodeOverview) -> Option<Finding> {
+fn member(node: &NodeOverview, stalled: &[String]) -> Option<Finding> {
     let finding = if node.state == "down" {
         let advice = "start it again, or remove it with `ultrakv node forget`";
         Finding::problem("quorum", "node_down", "the node is down".to_owned(), advice)
+    } else if stalled.contains(&node.node_id) {
+        let detail = "the node's shards do not respond".to_owned();
+        let advice = "read this node's log, check its CPU and memory, and restart it";
+        Finding::problem("caching", "node_not_ready", detail, advice)
     } else if node.stats.is_none() {
         let detail = "the node reported no statistics, so it was not checked".to_owned();
         let advice =
@@ -99,9 +108,7 @@ fn nothing_stored(sum: &Counters) -> Option<Finding> {
 fn few_hits(sum: &Counters, uptime_ms: u64, clears: u64) -> Option<Finding> {
     let misses = sum.block_misses();
     let hit_rate = ratio(sum.block_hits, sum.block_hits.saturating_add(misses));
-    let is_warm = sum.blocks_discarded > 0
-        || sum.blocks_expired > 0
-        || uptime_ms >= WARM_UP_MS && sum.blocks_not_found >= MISSES_MIN;
+    let is_warm = sum.blocks_discarded > 0 || sum.blocks_expired > 0 || uptime_ms >= WARM_UP_MS;
     // Cached responses are hits that read no block.
     let requests_hit = sum.request_hits >= MISSES_MIN.max(sum.request_misses);
     if sum.shard_writes < MISSES_MIN

@@ -77,7 +77,8 @@ fn caching(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
             "{} requests were refused for lack of space, and {} blocks were stored",
             cache.refused, cache.stored
         );
-        let advice = "raise cache.bytes_max, cache.tokens_max or the service's quota; or write smaller blocks, and pin fewer";
+        let advice = "raise the service's quota; for entries, raise cache.entry_bytes_max; for blocks, raise cache.bytes_max or \
+                      cache.tokens_max, write smaller ones, or pin fewer";
         found.push(Finding::problem(
             "caching",
             "writes_refused",
