@@ -84,7 +84,7 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
 }
 
 /// A node's statistics as JSON, which is empty if its shards do not respond. None if the node itself does not.
-async fn stats_of(sources: &Sources, node: NodeId) -> Option<Vec<u8>> {
+async fn stats_of(sources: &Sources, node: NodeId) -> Option<Bytes> {
     let cluster = &sources.cluster;
     if node == cluster.node_id() {
         return Some((sources.reporter)().await);
