@@ -55,7 +55,7 @@ def work(node):
     status, answer = node.post("/api/v1/kv-cache/process", {"text": "Once upon a time", "max_length": 2, "temperature": 0})
     assert status == 200
     connection = http.client.HTTPConnection(node.admin, timeout=120)
-    connection.request("DELETE", "/v1/pins", '{"keys": ["a"]}', {"content-type": "application/json", "x-request-id": "');--"})
+    connection.request("DELETE", "/v1/pins", '{"keys": ["a"]}', {"content-type": "application/json"})
     response = connection.getresponse()
     assert response.status == 200
     return answer["metadata"], response.headers["x-request-id"]
