@@ -14,7 +14,7 @@ from .engine import ProcessAnswer, UltraAdaptiveKVCacheEngine
 
 # The node's limit on the candidates of a shard, and on the keys of a request.
 _BATCH_MAX = 256
-# A round removes at most one block of each prefix.
+# A block becomes a candidate only after its successors are gone, so a long prefix takes many rounds.
 _ROUNDS_MAX = 1024
 
 
@@ -56,7 +56,7 @@ class BaseKVCache(UltraAdaptiveKVCacheEngine):
         return sorted(self.candidates(), key=lambda block: block.score)
 
     def candidates(self) -> list[CachedBlock]:
-        """The last blocks of prefixes in host memory that are neither hard-pinned nor leased; up to 256 of each shard."""
+        """Blocks in host memory that are not hard-pinned, leased or followed by a block of their shard; up to 256 of each shard."""
         shards = self._admin()._ask("GET", f"/v1/policy?next={_BATCH_MAX}")["shards"]
         names = [field.name for field in dataclasses.fields(CachedBlock)]
         return [CachedBlock(**{name: block[name] for name in names}) for shard in shards for block in shard["next"] if block["can_go"]]

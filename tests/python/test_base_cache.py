@@ -44,13 +44,14 @@ def test_the_chosen_blocks_are_evicted_and_no_more(own_node, sign, kept):
     assert cache.get_stats()["cache"]["tokens_max"] is None
 
 
-def test_requests_evict_the_end_of_their_prefix(own_node):
-    cache, text = cache_of(BaseKVCache, own_node, max_tokens=2 * TOKENS), f"{uuid.uuid4()} " * 8
-    cache.process_request_sync({"text": text + "a", "max_length": 1})
-    assert cache.get_stats()["cache"]["tokens"] == 2 * TOKENS
-    (result,) = asyncio.run(cache.process_batch([{"text": text + "b", "max_length": 1}]))
-    assert result["answer"]["metadata"]["reused_tokens"] == 2 * TOKENS
-    assert cache.get_stats()["cache"]["tokens"] == 2 * TOKENS
+def test_requests_evict_the_end_of_their_prefix(binary):
+    with clientlib.start_node(binary, {"cache": {"devices": 1}}) as node:
+        cache, text = cache_of(BaseKVCache, node, max_tokens=2 * TOKENS), f"{uuid.uuid4()} " * 8
+        cache.process_request_sync({"text": text + "a", "max_length": 1})
+        assert cache.get_stats()["cache"]["tokens"] == 2 * TOKENS
+        (result,) = asyncio.run(cache.process_batch([{"text": text + "b", "max_length": 1}]))
+        assert result["answer"]["metadata"]["reused_tokens"] == 2 * TOKENS
+        assert cache.get_stats()["cache"]["tokens"] == 2 * TOKENS
 
 
 def test_no_choice_a_wrong_one_and_a_pinned_block_evict_nothing(own_node):
