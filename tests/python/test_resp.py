@@ -1,6 +1,7 @@
 """The Redis protocol: replies beside a real server's, real clients, limits, tokens and blocks."""
 
 import concurrent.futures
+import contextlib
 import os
 import subprocess
 
@@ -121,6 +122,18 @@ def test_limits_have_codes_and_keep_the_connection(port):
         assert client.call("STRLEN", "large") == b":%d\r\n" % (MIB // 2)
         # More than the sockets hold, sent before any reply is read.
         assert set(client.pipeline([["ECHO", bytes(MIB)]] * 24)) == {b"$%d\r\n%b\r\n" % (MIB, bytes(MIB))}
+
+
+def test_clients_that_never_read_do_not_keep_the_memory_from_others(binary):
+    with resplib.start_node(binary, {"limits": {"header_timeout": "10m"}}) as node, contextlib.ExitStack() as stack:
+        other, *stalled = (stack.enter_context(Raw(resplib.port(node))) for _ in range(121))
+        value = bytes(MIB // 2)
+        assert other.call("SET", "large", value) == OK
+        for client in stalled:
+            client.socket.sendall(encode("GET", "large") * 640)
+            # The node has begun to reply, so it holds what does not fit in the socket.
+            assert client.socket.recv(1) == b"$"
+        assert value in other.call("GET", "large")
 
 
 def test_the_listener_needs_credentials_beyond_loopback(binary):

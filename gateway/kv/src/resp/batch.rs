@@ -123,7 +123,7 @@ impl Batch {
         let calls = std::mem::replace(&mut self.calls, Vec::with_capacity(capacity));
         let results = scope.entries.batch(&scope.domain, calls, scope.deadline);
         let results = results.await;
-        for (index, is_counted) in self.replies.drain(..) {
+        for &(index, is_counted) in &self.replies {
             let reply = match results.get(index) {
                 Some(Ok(EntryReply::Found(found))) if is_counted => flag(found.is_some()),
                 Some(Ok(EntryReply::Found(Some(found)))) => Reply::Bulk(found.value.clone()),
@@ -136,8 +136,10 @@ impl Batch {
                 Some(Err(error)) => failed(*error),
                 None => failed(EntryError::Unavailable),
             };
-            sink(budget.hold(reply).unwrap_or_else(|error| error));
+            let held = budget.add_soon(reply.held_bytes()).await;
+            sink(held.err().unwrap_or(reply));
         }
+        self.replies.clear();
     }
 }
 

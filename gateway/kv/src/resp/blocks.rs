@@ -92,8 +92,9 @@ async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
     if !verify(&address.key, &block, ignore).await {
         return Ok(Reply::Null);
     }
-    let reply = budget.hold(Reply::Pieces(block.extents));
-    Ok(reply.unwrap_or(Reply::Null))
+    let reply = Reply::Pieces(block.extents);
+    let held = budget.add_soon(reply.held_bytes()).await;
+    Ok(held.map_or(Reply::Null, |()| reply))
 }
 
 const fn ignore(_chunk: &[u8]) {}

@@ -15,8 +15,8 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, InProgress, Stream};
 use ultrakv_wire::resp::{Output, Parser, Reply};
 
-use super::memory::Budget;
-use super::{Outcome, Shared};
+use super::Shared;
+use super::memory::{Budget, until_scarce};
 use crate::upload::Source;
 
 /// The read buffer of an active and of an idle connection.
@@ -108,14 +108,18 @@ impl<'a> Connection<'a> {
                 (self.input, self.parser) = (BytesMut::new(), Parser::default());
                 self.output = Output::default();
             }
-            if let Err(error) = self.reserve() {
-                self.reply(error);
-                return false;
+            if let Some((more, uncounted)) = self.shortfall() {
+                if let Err(error) = self.input_budget.add_soon(uncounted).await {
+                    self.reply(error);
+                    return false;
+                }
+                self.input.reserve(more);
             }
-            let (is_between_commands, stall) = (self.input.is_empty(), self.stall());
+            let is_between_commands = self.input.is_empty();
             let read = self.stream.read_buf(&mut self.input);
             if !is_between_commands {
-                return matches!(timeout(stall, read).await, Ok(Ok(1..)));
+                let read = unless_stalled(self.shared, self.input_budget.is_counted(), read);
+                return matches!(Box::pin(read).await, Some(Ok(1..)));
             }
             let Some(busy) = &mut self.busy else {
                 return matches!(read.await, Ok(1..));
@@ -129,8 +133,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Sends the output; false if the client is gone or has stalled.
-    pub(super) async fn flush(&mut self) -> bool {
+    /// Sends the output; false if the client is gone or has stalled. `is_counted` tells whether the replies hold shared memory.
+    pub(super) async fn flush(&mut self, is_counted: bool) -> bool {
         // Most replies leave at once, and need no timer.
         let at_once = poll_fn(|context| Poll::Ready(self.poll_progress(context))).await;
         match at_once {
@@ -138,22 +142,28 @@ impl<'a> Connection<'a> {
             Poll::Ready(Err(_)) => return false,
             _ => {}
         }
-        let stall = self.stall();
         loop {
-            let progress = timeout(stall, poll_fn(|context| self.poll_progress(context))).await;
-            match progress {
-                Ok(Ok(true)) => return true,
-                Ok(Ok(false)) => {}
+            let (shared, is_counted) = (self.shared, is_counted || self.input_budget.is_counted());
+            let progress = poll_fn(|context| self.poll_progress(context));
+            match Box::pin(unless_stalled(shared, is_counted, progress)).await {
+                Some(Ok(true)) => return true,
+                Some(Ok(false)) => {}
                 _ => return false,
             }
         }
     }
 
     pub(super) async fn close(mut self) {
-        if !self.flush().await {
+        if !self.flush(true).await {
             return;
         }
-        let mut stream = self.stream;
+        let Self {
+            mut stream,
+            input,
+            input_budget,
+            ..
+        } = self;
+        drop((input, input_budget));
         let linger = async move {
             stream.shutdown().await?;
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
@@ -188,17 +198,14 @@ impl<'a> Connection<'a> {
         self.shared.state.settings.limits.header_timeout
     }
 
-    /// Makes room for the next read. The buffer grows with what has arrived, never with what was announced.
-    fn reserve(&mut self) -> Outcome<()> {
+    /// How much the input must grow for the next read, and how much of that is not counted yet. It grows with what has arrived,
+    /// never with what was announced.
+    fn shortfall(&self) -> Option<(usize, usize)> {
         let length = self.input.len();
         let wanted = self.busy.as_ref().map_or(IDLE_READ_BYTES, |_| READ_BYTES);
-        if self.input.capacity() - length < wanted / 4 {
-            let more = wanted.max(length);
-            let uncounted = (length + more).saturating_sub(self.input_budget.bytes());
-            self.input_budget.add(uncounted)?;
-            self.input.reserve(more);
-        }
-        Ok(())
+        let more = wanted.max(length);
+        let uncounted = (length + more).saturating_sub(self.input_budget.bytes());
+        (self.input.capacity() - length < wanted / 4).then_some((more, uncounted))
     }
 
     fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
@@ -227,8 +234,14 @@ impl<'a> Connection<'a> {
         if self.output.is_empty() && Pin::new(&mut self.stream).poll_flush(context)?.is_ready() {
             return Poll::Ready(Ok(true));
         }
-        if self.has_ended || self.busy.is_none() || self.reserve().is_err() {
+        if self.has_ended || self.busy.is_none() {
             return Poll::Pending;
+        }
+        if let Some((more, uncounted)) = self.shortfall() {
+            if self.input_budget.add(uncounted).is_err() {
+                return Poll::Pending;
+            }
+            self.input.reserve(more);
         }
         let read = pin!(self.stream.read_buf(&mut self.input));
         let length = ready!(read.poll(context))?;
@@ -254,6 +267,19 @@ impl Source for Connection<'_> {
             (Ok(()), length @ 1..) => Ok(length),
             _ => Err(cut_short()),
         })
+    }
+}
+
+/// Waits for a client's progress: for `limits.header_timeout`, or less if it holds memory that others need.
+async fn unless_stalled<F: Future>(
+    shared: &Shared,
+    is_counted: bool,
+    progress: F,
+) -> Option<F::Output> {
+    tokio::select! {
+        biased;
+        output = timeout(shared.state.settings.limits.header_timeout, progress) => output.ok(),
+        () = until_scarce(&shared.buffer_bytes), if is_counted => None,
     }
 }
 

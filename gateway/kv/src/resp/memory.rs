@@ -1,9 +1,11 @@
 //! Bounds the buffers of each connection, and of all connections together.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::resp::Reply;
 
@@ -19,6 +21,18 @@ const BUFFER_BYTES_MAX: usize = 64 << 20;
 /// Buffers larger than `LARGE_BYTES` leave `RESERVED_BYTES` of the total to the smaller ones.
 const LARGE_BYTES: usize = 2 << 20;
 const RESERVED_BYTES: usize = 128 << 20;
+/// Once half of that reserve is gone, a connection that holds memory is closed after this long without progress.
+const SCARCE_STALL: Duration = Duration::from_millis(250);
+/// How long a smaller buffer waits for what such connections release.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Ends when a connection without progress must give up its memory.
+pub(super) async fn until_scarce(total: &Semaphore) {
+    sleep(SCARCE_STALL).await;
+    while total.available_permits() >= RESERVED_BYTES / 2 {
+        sleep(SCARCE_STALL).await;
+    }
+}
 
 /// The bytes of one buffer, counted against the limits.
 pub(super) struct Budget {
@@ -40,14 +54,42 @@ impl Budget {
         self.bytes
     }
 
+    /// Whether it holds a part of the total.
+    pub(super) const fn is_counted(&self) -> bool {
+        self.permit.is_some()
+    }
+
     pub(super) fn add(&mut self, more: usize) -> Outcome<()> {
-        let bytes = self.bytes.saturating_add(more);
-        let needed = bytes.saturating_sub(self.bytes.max(FREE_BYTES));
+        let (bytes, needed) = self.grown(more);
         if needed > 0 {
             self.acquire(needed, bytes > LARGE_BYTES)?;
         }
         self.bytes = bytes;
         Ok(())
+    }
+
+    /// As [`Self::add`], but a smaller buffer waits briefly for memory.
+    pub(super) async fn add_soon(&mut self, more: usize) -> Outcome<()> {
+        let Err(error) = self.add(more) else {
+            return Ok(());
+        };
+        let (bytes @ ..=LARGE_BYTES, needed) = self.grown(more) else {
+            return Err(error);
+        };
+        let needed = u32::try_from(needed).unwrap_or(u32::MAX);
+        let permit = timeout(WAIT_MAX, Arc::clone(&self.total).acquire_many_owned(needed));
+        let Ok(Ok(permit)) = Box::pin(permit).await else {
+            return Err(error);
+        };
+        self.keep(permit);
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// The size with `more` bytes, and how many of these come from the total.
+    fn grown(&self, more: usize) -> (usize, usize) {
+        let bytes = self.bytes.saturating_add(more);
+        (bytes, bytes.saturating_sub(self.bytes.max(FREE_BYTES)))
     }
 
     /// The reply, if there is room for it.
@@ -78,10 +120,14 @@ impl Budget {
         let Ok(more) = Arc::clone(&self.total).try_acquire_many_owned(needed) else {
             return Err(busy());
         };
+        self.keep(more);
+        Ok(())
+    }
+
+    fn keep(&mut self, more: OwnedSemaphorePermit) {
         match &mut self.permit {
             Some(permit) => permit.merge(more),
             None => self.permit = Some(more),
         }
-        Ok(())
     }
 }

@@ -96,7 +96,8 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
     while !session.is_closing && (!needs_input || session.connection.receive().await) {
         let commands;
         (commands, needs_input) = session.window().await;
-        if !session.connection.flush().await {
+        let is_counted = session.reply_budget.is_counted();
+        if !session.connection.flush(is_counted).await {
             return;
         }
         if session.reply_budget.clear() {
