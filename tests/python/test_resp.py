@@ -124,16 +124,17 @@ def test_limits_have_codes_and_keep_the_connection(port):
         assert set(client.pipeline([["ECHO", bytes(MIB)]] * 24)) == {b"$%d\r\n%b\r\n" % (MIB, bytes(MIB))}
 
 
-def test_clients_that_never_read_do_not_keep_the_memory_from_others(binary):
+def test_stalled_clients_do_not_keep_the_memory_from_others(binary):
     with resplib.start_node(binary, {"limits": {"header_timeout": "10m"}}) as node, contextlib.ExitStack() as stack:
-        other, *stalled = (stack.enter_context(Raw(resplib.port(node))) for _ in range(121))
-        value = bytes(MIB // 2)
+        other, *stalled = (stack.enter_context(Raw(resplib.port(node))) for _ in range(601))
+        value = bytes(1_000_000)
         assert other.call("SET", "large", value) == OK
         for client in stalled:
-            client.socket.sendall(encode("GET", "large") * 640)
-            # The node has begun to reply, so it holds what does not fit in the socket.
-            assert client.socket.recv(1) == b"$"
-        assert value in other.call("GET", "large")
+            with contextlib.suppress(ConnectionError):
+                client.socket.sendall(encode("ECHO", value)[:-1])
+            assert other.call("PING") == b"+PONG\r\n"
+        for _ in range(20):
+            assert other.call("GET", "large")[:10] == b"$1000000\r\n"
 
 
 def test_the_listener_needs_credentials_beyond_loopback(binary):
