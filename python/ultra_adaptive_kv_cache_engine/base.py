@@ -6,11 +6,13 @@ import asyncio
 import dataclasses
 import inspect
 import threading
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from .config import KVCacheConfig
 from .engine import ProcessAnswer, UltraAdaptiveKVCacheEngine
+from .errors import EngineError
 
 # The node's limit on the candidates of a shard, and on the keys of a request.
 _BATCH_MAX = 256
@@ -64,7 +66,7 @@ class BaseKVCache(UltraAdaptiveKVCacheEngine):
     def evict(self) -> list[CachedBlock]:
         """Evicts until the node is within the limits or :meth:`_evict` frees nothing more, and returns the evicted blocks.
 
-        Runs after each request of this client.
+        Runs after each request of this client; an :class:`EngineError` is then only a warning.
 
         Raises:
             EngineError: When the admin listener refuses or does not respond.
@@ -83,13 +85,19 @@ class BaseKVCache(UltraAdaptiveKVCacheEngine):
 
     def process_request_sync(self, request: Mapping[str, Any]) -> ProcessAnswer:
         answer = super().process_request_sync(request)
-        self.evict()
+        self._evict_or_warn()
         return answer
 
     async def process_batch(self, requests: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
         results = await super().process_batch(requests)
-        await asyncio.to_thread(self.evict)
+        await asyncio.to_thread(self._evict_or_warn)
         return results
+
+    def _evict_or_warn(self) -> None:
+        try:
+            self.evict()
+        except EngineError as error:
+            warnings.warn(f"nothing was evicted: {error}", stacklevel=3)
 
     def _excess(self) -> tuple[int, int]:
         """The tokens and the bytes above the limits."""

@@ -88,3 +88,9 @@ def test_the_admin_listener_is_taken_from_the_environment_only_with_the_node(nod
     assert isinstance(BaseKVCache().candidates(), list)
     with pytest.raises(EngineError, match="admin_url_missing"):
         BaseKVCache(url=clientlib.url(node)).candidates()
+
+
+def test_a_failed_eviction_keeps_the_response(node):
+    cache = BaseKVCache(KVCacheConfig(max_tokens=TOKENS), url=clientlib.url(node))
+    with pytest.warns(UserWarning, match="nothing was evicted.*admin_url_missing"):
+        assert "result" in cache.process_request_sync({"text": "Once upon a time", "max_length": 2})

@@ -124,14 +124,15 @@ def test_limits_have_codes_and_keep_the_connection(port):
         assert set(client.pipeline([["ECHO", bytes(MIB)]] * 24)) == {b"$%d\r\n%b\r\n" % (MIB, bytes(MIB))}
 
 
-def test_stalled_clients_do_not_keep_the_memory_from_others(binary):
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_stalled_clients_do_not_keep_the_memory_from_others(binary, in_transaction):
     with resplib.start_node(binary, {"limits": {"header_timeout": "10m"}}) as node, contextlib.ExitStack() as stack:
         other, *stalled = (stack.enter_context(Raw(resplib.port(node))) for _ in range(601))
         value = bytes(1_000_000)
         assert other.call("SET", "large", value) == OK
         for client in stalled:
             with contextlib.suppress(ConnectionError):
-                client.socket.sendall(encode("ECHO", value)[:-1])
+                client.socket.sendall(encode("MULTI") + encode("SET", "k", value) if in_transaction else encode("ECHO", value)[:-1])
             assert other.call("PING") == b"+PONG\r\n"
         for _ in range(20):
             assert other.call("GET", "large")[:10] == b"$1000000\r\n"

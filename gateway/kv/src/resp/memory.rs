@@ -39,6 +39,8 @@ pub(super) struct Budget {
     total: Arc<Semaphore>,
     bytes: usize,
     permit: Option<OwnedSemaphorePermit>,
+    /// A buffer waits in vain only once, however many replies follow.
+    has_waited: bool,
 }
 
 impl Budget {
@@ -47,6 +49,7 @@ impl Budget {
             total: Arc::clone(total),
             bytes: 0,
             permit: None,
+            has_waited: false,
         }
     }
 
@@ -73,12 +76,13 @@ impl Budget {
         let Err(error) = self.add(more) else {
             return Ok(());
         };
-        let (bytes @ ..=LARGE_BYTES, needed) = self.grown(more) else {
+        let ((bytes @ ..=LARGE_BYTES, needed), false) = (self.grown(more), self.has_waited) else {
             return Err(error);
         };
         let needed = u32::try_from(needed).unwrap_or(u32::MAX);
         let permit = timeout(WAIT_MAX, Arc::clone(&self.total).acquire_many_owned(needed));
         let Ok(Ok(permit)) = Box::pin(permit).await else {
+            self.has_waited = true;
             return Err(error);
         };
         self.keep(permit);
@@ -100,7 +104,7 @@ impl Budget {
 
     /// Starts from zero. Returns whether the buffer was large, and so must be freed.
     pub(super) fn clear(&mut self) -> bool {
-        self.bytes = 0;
+        (self.bytes, self.has_waited) = (0, false);
         self.permit.take().is_some()
     }
 

@@ -18,7 +18,7 @@ use super::batch::{self, Batch, Call};
 use super::command::{self, Access, Command};
 use super::connection::Connection;
 use super::error::{failed, unsupported};
-use super::memory::Budget;
+use super::memory::{Budget, until_scarce};
 use super::transaction::{self, Queue, Watched};
 use super::{Outcome, Scope, Shared, blocks, keyspace, server, topology};
 
@@ -93,10 +93,10 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         session.is_closing = true;
     }
     let mut needs_input = true;
-    while !session.is_closing && (!needs_input || session.connection.receive().await) {
+    while !session.is_closing && (!needs_input || session.receive().await) {
         let commands;
         (commands, needs_input) = session.window().await;
-        let is_counted = session.reply_budget.is_counted();
+        let is_counted = session.reply_budget.is_counted() || session.has_large_queue();
         if !session.connection.flush(is_counted).await {
             return;
         }
@@ -112,6 +112,20 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
 }
 
 impl<'a> Session<'a> {
+    fn has_large_queue(&self) -> bool {
+        self.queue.as_ref().is_some_and(|it| it.budget.is_counted())
+    }
+
+    /// Reads more input; false if the connection must end.
+    async fn receive(&mut self) -> bool {
+        let (total, is_counted) = (&self.shared.buffer_bytes, self.has_large_queue());
+        tokio::select! {
+            biased;
+            is_open = self.connection.receive() => is_open,
+            () = until_scarce(total), if is_counted => false,
+        }
+    }
+
     /// Runs the commands that have arrived. Returns how many, and whether the input is used up.
     async fn window(&mut self) -> (u32, bool) {
         let (mut commands, mut needs_input) = (0, false);
