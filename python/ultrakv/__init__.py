@@ -3,6 +3,7 @@
 from .client import Client, Namespace
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
 from .gpu import GpuPages, GpuTensor
+from .keys import Keys
 from .layout import Layout
 
 __all__ = [
@@ -10,6 +11,7 @@ __all__ = [
     "Client",
     "GpuPages",
     "GpuTensor",
+    "Keys",
     "Layout",
     "Namespace",
     "RequestError",

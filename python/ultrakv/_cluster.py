@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import ipaddress
 import logging
 import socket
 import ssl
 import struct
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from time import monotonic
 from typing import TypeVar
 from urllib.parse import urlsplit
 
-from ._connection import CLOSED, Connection, Member
+from ._connection import CLOSED, Connection
 from ._stream import ProtocolError
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
+from .keys import Member
 
 logger = logging.getLogger("ultrakv")
 T = TypeVar("T")
@@ -39,6 +42,16 @@ def _is_this_machine(host: str) -> bool:
     return False
 
 
+@functools.lru_cache(1024)
+def _parse_address(address: str) -> tuple[str, int] | None:
+    try:
+        parts = urlsplit(f"//{address}")
+        host, port = parts.hostname, parts.port
+    except ValueError:
+        return None
+    return (host, port) if host and port and host not in ("0.0.0.0", "::") else None
+
+
 class Node:
     """An address, its idle connections, and whether it responds."""
 
@@ -47,6 +60,8 @@ class Node:
         self.id = node_id
         # An address from a URL, which is trusted to lead to any node.
         self.is_seed = node_id is None
+        # Whether its Unix socket is in reach; `None` until that is known.
+        self.is_local: bool | None = None
         self.idle: list[Connection] = []
         self.reset()
 
@@ -81,6 +96,7 @@ class Cluster:
     ) -> None:
         self._seeds = [Node(*seed) for seed in seeds]
         self._peers: dict[str, Node] = {}
+        self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._hello = hello
         self._tls = tls
         self._transport = transport
@@ -104,8 +120,27 @@ class Cluster:
     def reset_after_fork(self) -> None:
         """Drops the parent's connections, locks and probes."""
         self._closed, self._recovered = threading.Event(), threading.Event()
+        # Also those in use: a node must see them end when the parent dies.
+        for connection in self._connections:
+            connection.close()
         for node in self._nodes():
             node.reset()
+
+    def local_node(self, deadline: float) -> Node | None:
+        """A node that is up and on this machine, from the URLs if possible."""
+        if self._transport == "tcp":
+            return None
+        if not any(seed.id for seed in self._seeds):
+            self.run(None, lambda _: None, deadline)
+        for node in self._nodes():
+            if node.is_local is None and self._is_up(node):
+                if _is_this_machine(node.address[0]):
+                    self.run_on(node, lambda _: None, deadline)
+                else:
+                    node.is_local = False
+            if node.is_local and self._is_up(node):
+                return node
+        return None
 
     def node(self, member: Member, deadline: float) -> Node | None:
         """The node to use for a member, or `None` if it has no usable address."""
@@ -118,16 +153,11 @@ class Cluster:
         return self._peer(member)
 
     def _peer(self, member: Member) -> Node | None:
-        try:
-            parts = urlsplit(f"//{member.address}")
-            host, port = parts.hostname, parts.port
-        except ValueError:
-            return None
-        if not host or not port or host in ("0.0.0.0", "::"):
+        if (address := _parse_address(member.address)) is None:
             return None
         peer = self._peers.get(member.id)
-        if peer is None or peer.address != (host, port):
-            peer = self._peers[member.id] = Node(host, port, member.id)
+        if peer is None or peer.address != address:
+            peer = self._peers[member.id] = Node(*address, member.id)
         return peer
 
     def _learn(self, members: list[Member]) -> None:
@@ -189,6 +219,8 @@ class Cluster:
                 node.close_idle()
         self._learn(tcp.members)
         local = None if self._transport == "tcp" else self._upgrade(tcp, deadline)
+        node.is_local = local is not None
+        self._connections.add(local or tcp)
         if local is None and self._transport != "local":
             return tcp
         tcp.close()

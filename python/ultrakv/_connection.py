@@ -3,87 +3,63 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import socket
 import ssl
 import struct
 from collections.abc import Sequence
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import Any
 
 from xxhash import xxh3_64, xxh3_64_intdigest  # type: ignore[import-not-found, unused-ignore]
 
 from . import _memory
-from ._memory import Block, Region
-from ._stream import PIECE_BYTES, Bytes, ProtocolError, Stream, TlsStream, frame
+from ._memory import Places, Region
+from ._stream import HEADER, PIECE_BYTES, Bytes, ProtocolError, Stream, TlsStream, frame
 from .errors import AuthenticationError, RequestError, UltraKVError
+from .keys import Chain, Location, Member
 
 HELLO, REGISTER, UNREGISTER, LOCATE, LOAD, STORE, EXPECT = range(1, 8)
 BLOCK = 128
-HELD = 0x8000
-KEYS_MAX = 65536
-KEY_BYTES_MAX = 512
+VERSION_MAX = 2
 # The node closed the connection.
 CLOSED = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 _REGIONS_MAX = 64
 _PARTS_MAX = 512
+_HELD = 0x8000
 _NOT_STORED = 2
+# A chain of this many keys is worth a handle even within one call.
+_KEPT_KEYS_MIN = 128
 # A connection with GPU pages has no other region.
 _PAGES_REGION = 1
 _U32 = struct.Struct("<I")
 _U64 = struct.Struct("<Q")
+_HANDLE = struct.Struct("<QI")
 _ITEM = struct.Struct("<IIQQ")
 _BLOCK = struct.Struct("<IIQQQ64s")
 
-Places = list[tuple[Region | None, int]]
 
+class Batch:
+    """The blocks of a call that go to one node. The first `done` of them are loaded or stored."""
 
-class Chain:
-    """The keys of a prefix, encoded once for all requests of a call."""
-
-    def __init__(self, options: bytes, keys: Sequence[bytes]) -> None:
-        """`options` is a JSON object without its closing brace."""
-        try:
-            data, lengths = b"".join(keys), list(map(len, keys))
-        except TypeError:
-            raise RequestError("key_invalid", "keys must be a list of bytes") from None
-        # The first pass exhausts an iterator, and the length of an array is not in bytes.
-        if sum(lengths) != len(data):
-            raise RequestError("key_invalid", "keys must be a list of bytes")
-        if len(lengths) > KEYS_MAX:
-            raise RequestError("chain_too_long", f"a chain has at most {KEYS_MAX} keys")
-        if lengths and not 0 < min(lengths) <= max(lengths) <= KEY_BYTES_MAX:
-            raise RequestError("key_invalid", f"a key has 1 to {KEY_BYTES_MAX} bytes")
-        self.count = len(lengths)
-        self._options = options
-        self._keys = struct.pack(f"<I{self.count}H", self.count, *lengths) + data
-
-    def encode(self, deadline: float) -> bytes:
-        # The node's deadline is a little earlier, so a slow request ends cleanly.
-        timeout_ms = max(1, int((deadline - monotonic()) * 900))
-        options = b'%s,"timeout_ms":%d}' % (self._options, timeout_ms)
-        return _U32.pack(len(options)) + options + self._keys
-
-
-class Member(NamedTuple):
-    id: str
-    address: str
-
-
-class Location(NamedTuple):
-    """One node's response to LOCATE."""
-
-    node: str
-    placements: tuple[int, ...]
-    members: list[Member]
-
-    def member(self, position: int) -> Member:
-        return self.members[self.placements[position] & ~HELD]
+    def __init__(self, member: Member | None, positions: Sequence[int], views: list[memoryview]) -> None:
+        self.member, self.positions, self.views = member, positions, views
+        self.done = 0
 
 
 def _members(nodes: list[dict[str, Any]]) -> list[Member]:
     return [Member(node["id"], node["address"] or "") for node in nodes]
+
+
+@functools.lru_cache(256)
+def _members_by_placement(nodes: bytes) -> dict[int, Member]:
+    return {number | flag: member for number, member in enumerate(_members(json.loads(nodes))) for flag in (0, _HELD)}
+
+
+def _count_stored(outcomes: bytes) -> int:
+    return (outcomes + bytes([_NOT_STORED])).index(_NOT_STORED)
 
 
 class Connection:
@@ -91,17 +67,18 @@ class Connection:
 
     def __init__(self, sock: socket.socket, hello: bytes, deadline: float) -> None:
         self._regions: set[int] = set()
-        self._is_local = sock.family == socket.AF_UNIX
+        self.is_local = sock.family == socket.AF_UNIX
         try:
             self.stream = (TlsStream if isinstance(sock, ssl.SSLSocket) else Stream)(sock)
             self.stream.deadline = deadline
             description = json.loads(self._call(HELLO, hello))
+            self.version: int = description["version"]
             self.node: str = description["node"]
             self.local: str | None = description["local"]
             self.block_bytes_max: int = description["block_bytes_max"]
             self.members = _members(description["nodes"])
             # The GPUs on which this connection can register pages.
-            self.gpus: list[str] = description.get("gpus", []) if self._is_local else []
+            self.gpus: list[str] = description.get("gpus", []) if self.is_local else []
         except BaseException:
             sock.close()
             raise
@@ -140,59 +117,91 @@ class Connection:
         self._regions.add(region.number)
         return True
 
-    def _places(self, blocks: list[Block]) -> Places:
-        """Where the node finds each block; `(None, 0)` is the socket."""
-        if not self._is_local or not _memory.regions:
-            return [(None, 0)] * len(blocks)
-        places = _memory.find_regions([block.view for block in blocks])
+    def _places(self, views: list[memoryview]) -> Places:
+        """Where the node finds each block. Region 0 is the socket."""
+        if not self.is_local:
+            return _memory.private(len(views))
+        numbers, offsets, regions = places = _memory.find_places(views)
         refused = False
-        for at, (region, _) in enumerate(places):
-            if region is not None and region.number not in self._regions:
-                refused = refused or not self._register(region)
-                if refused:
-                    places[at] = (None, 0)
+        for number in sorted(regions.keys() - self._regions):
+            if refused := refused or not self._register(regions[number]):
+                del regions[number]
+        if refused:
+            for at, number in enumerate(numbers):
+                if number not in regions:
+                    numbers[at] = offsets[at] = 0
         return places
 
-    def _request(self, kind: int, chain: Chain, blocks: list[Block], places: Places) -> bytes:
-        items = [
-            _ITEM.pack(position, 0 if region is None else region.number, at, len(view))
-            for (position, view), (region, at) in zip(blocks, places, strict=True)
-        ]
-        head = chain.encode(self.stream.deadline) + _U32.pack(len(items))
-        return frame(kind, head + b"".join(items))
+    def _handle(self, chain: Chain) -> int:
+        return chain.route.handles.get(self.node, 0) if chain.may_use_handles and self.version > 1 else 0
 
-    def locate(self, chain: Chain) -> Location:
-        body = self._call(LOCATE, chain.encode(self.stream.deadline))
-        count, *placements = struct.unpack_from(f"<I{chain.count}H", body)
-        members = _members(json.loads(body[4 + 2 * count :]))
-        if count != chain.count or any(placement & ~HELD >= len(members) for placement in set(placements)):
+    def _encode(self, chain: Chain, count: int, handle: int = 0, options: bytes = b"") -> bytes:
+        """The first `count` keys of a chain, by their handle if there is one."""
+        # The node's deadline is a little earlier, so a slow request ends cleanly.
+        timeout_ms = max(1, int((self.stream.deadline - monotonic()) * 900))
+        options = b'%s%s,"timeout_ms":%d}' % (chain.options, options, timeout_ms)
+        kept = count if handle else 0
+        reference = _HANDLE.pack(handle, kept) if self.version > 1 else b""
+        return _U32.pack(len(options)) + options + reference + chain.encode_keys(count - kept)
+
+    def _request(self, kind: int, chain: Chain, positions: Sequence[int], views: list[memoryview], places: Places) -> bytes:
+        if chain.is_reused and chain.may_use_handles and self.version > 1 and self.node not in chain.route.handles:
+            with chain.route.learning(self.stream.deadline):
+                if self.node not in chain.route.handles:
+                    self.locate(chain, chain.total - 1)
+        items = b"".join(map(_ITEM.pack, positions, places.numbers, places.offsets, map(len, views)))
+        return frame(kind, self._encode(chain, positions[-1] + 1, self._handle(chain)) + _U32.pack(len(views)) + items)
+
+    def locate(self, chain: Chain, start: int) -> tuple[Location, str | None]:
+        """Locates the whole chain from `start`. A node of version 1 may not know the latest stores; its id is then returned too."""
+        wanted = chain.total - start
+        if self.version == 1:
+            body = self._call(LOCATE, self._encode(chain, chain.total))
+            (count,), first = _U32.unpack_from(body), _U32.size
+            placements = struct.unpack_from(f"<{count}H", body, first)[start:]
+            cached = next((at for at, placement in enumerate(placements) if placement < _HELD), wanted)
+        else:
+            handle = self._handle(chain)
+            keep = not handle and (chain.is_reused or chain.total >= _KEPT_KEYS_MIN)
+            options = b',"start":%d,"keep":%s' % (start, b"true" if keep else b"false")
+            body = self._call(LOCATE, self._encode(chain, chain.total, handle, options))
+            (handle, count), first = _HANDLE.unpack_from(body), _HANDLE.size
+            if keep:
+                chain.route.handles[self.node] = handle
+            placements = struct.unpack_from(f"<{count}H", body, first)
+            cached = count - (placements[-1] < _HELD)
+        members = list(map(_members_by_placement(body[first + 2 * count :]).__getitem__, placements))
+        if placements[-1] < _HELD:
+            members += members[-1:] * (wanted - len(members))
+        if len(members) != wanted:
             raise ProtocolError("the placements do not match the request")
-        return Location(self.node, tuple(placements), members)
+        return Location(start, start + cached, members), self.node if self.version == 1 else None
 
     def expect(self, chain: Chain) -> None:
-        self._call(EXPECT, chain.encode(self.stream.deadline))
+        self._call(EXPECT, self._encode(chain, chain.count))
 
-    def load(self, chain: Chain, blocks: list[Block], done: bytearray) -> None:
-        """Loads blocks up to the first miss, and sets `done` at their positions."""
-        places = self._places(blocks)
-        request = self._request(LOAD, chain, blocks, places)
+    def load(self, chain: Chain, batch: Batch) -> None:
+        """Loads the rest of a batch, up to the first miss."""
+        positions, views = batch.positions[batch.done :], batch.views[batch.done :]
+        numbers, offsets, regions = places = self._places(views)
+        request = self._request(LOAD, chain, positions, views, places)
         stream = self.stream
-        received = 0
+        received, intact = 0, len(views)
         try:
             stream.send([request])
+            if all(numbers):
+                while count := stream.skip_frames(BLOCK, HEADER.size + _BLOCK.size, len(views) - received):
+                    received += count
             while (response := stream.read_frame())[0] == BLOCK:
                 index, _, length, checksum, seed, preamble = _BLOCK.unpack(response[1])
-                position, view = blocks[received]
-                region, offset = places[received]
-                if index != position or length > len(view):
+                view = views[received]
+                if index != positions[received] or length > len(view):
                     raise ProtocolError("a block does not match the request")
-                if region is None:
+                if not numbers[received]:
                     hasher = xxh3_64(preamble, seed)
                     stream.read_into(view[:length], hasher.update)
-                    done[position] = hasher.intdigest() == checksum
-                else:
-                    # Another thread may have detached a page of it meanwhile.
-                    done[position] = region.is_shared(offset, length)
+                    if hasher.intdigest() != checksum:
+                        intact = min(intact, received)
                 received += 1
             if response != (LOAD, _U32.pack(received)):
                 raise ProtocolError("the load did not end as specified")
@@ -200,28 +209,44 @@ class Connection:
             raise  # The node has finished with the memory.
         except BaseException:
             # The node may write later, when the caller uses the memory again.
-            for block, (region, offset) in list(zip(blocks, places, strict=True))[received:]:
-                if region is not None:
-                    region.detach(offset, len(block.view))
+            for at in range(received, len(views)):
+                if numbers[at]:
+                    regions[numbers[at]].detach(offsets[at], len(views[at]))
             raise
+        finally:
+            # Another thread may have detached a page meanwhile.
+            if any(region.detached for region in regions.values()):
+                lost = (at for at in range(intact) if numbers[at] and not regions[numbers[at]].is_shared(offsets[at], len(views[at])))
+                intact = next(lost, intact)
+            batch.done += min(received, intact)
 
-    def store(self, chain: Chain, blocks: list[Block], done: bytearray) -> None:
-        """Stores blocks, and sets `done` at the positions of those now cached."""
-        longest = max(len(block.view) for block in blocks)
+    def store(self, chain: Chain, batch: Batch) -> None:
+        """Stores a batch. However it ends, the buffers can be reused afterwards."""
+        views = batch.views
+        longest = max(map(len, views))
         if longest > self.block_bytes_max:
             raise RequestError(
                 "block_too_large",
                 f"a block has {longest} bytes; the limit is {self.block_bytes_max}",
                 "a block can have 256 MiB or a quarter of the node's budget",
             )
-        places = self._places(blocks)
+        places = self._places(views)
+        request = self._request(STORE, chain, batch.positions, views, places)
         try:
-            self._send_blocks(self._request(STORE, chain, blocks, places), blocks, places)
-        except CLOSED:
-            self._response(STORE)  # Raises the node's error, if it sent one.
+            try:
+                self._send_blocks(request, views, places.numbers)
+            except CLOSED:
+                self._response(STORE)  # Raises the node's error, if it sent one.
+                raise
+            outcomes = self._response(STORE)
+        except BaseException:
+            # From here on the node stores nothing that it reads. Closing would not do: a forked child may have the socket too.
+            with contextlib.suppress(OSError):
+                self.stream.socket.shutdown(socket.SHUT_RDWR)
             raise
-        for block, outcome in zip(blocks, self._response(STORE), strict=True):
-            done[block.position] = outcome < _NOT_STORED
+        if len(outcomes) != len(views):
+            raise ProtocolError("the outcomes do not match the request")
+        batch.done = _count_stored(outcomes)
 
     def register_pages(self, registration: bytes) -> None:
         self._call(REGISTER, _U32.pack(_PAGES_REGION) + registration)
@@ -233,7 +258,7 @@ class Connection:
         """A LOAD or STORE of GPU pages. However it ends, the pages can be reused afterwards."""
         items = [_ITEM.pack(position, _PAGES_REGION, page, block_bytes) for position, page in enumerate(pages, start)]
         try:
-            body = self._call(kind, chain.encode(self.stream.deadline) + _U32.pack(len(items)) + b"".join(items))
+            body = self._call(kind, self._encode(chain, chain.count) + _U32.pack(len(items)) + b"".join(items))
         except UltraKVError:
             raise  # The node has finished with the pages.
         except BaseException:
@@ -245,7 +270,7 @@ class Connection:
             raise
         if kind == LOAD:
             return int(_U32.unpack(body)[0])
-        return (body + bytes([_NOT_STORED])).index(_NOT_STORED)
+        return _count_stored(body)
 
     def _await_close(self) -> None:
         """Waits without a limit: unlike shared memory, GPU pages cannot be taken away from the node."""
@@ -254,17 +279,19 @@ class Connection:
                 if not self.stream.socket.recv(4096):
                     return
 
-    def _send_blocks(self, request: bytes, blocks: list[Block], places: Places) -> None:
+    def _send_blocks(self, request: bytes, views: list[memoryview], numbers: list[int]) -> None:
         """Hashes and sends piece by piece, while the node works on earlier pieces."""
         send = self.stream.send
         parts: list[Bytes] = [request]
         hashed = 0
-        for (_, view), (region, _) in zip(blocks, places, strict=True):
+        for view, number in zip(views, numbers, strict=True):
+            if number and self.version > 1:
+                continue
             hashed += len(view)
             if parts and (hashed > PIECE_BYTES or len(parts) >= _PARTS_MAX):
                 send(parts)
                 hashed = len(view)
-            if region is not None:
+            if number:
                 checksum = xxh3_64_intdigest(view)
             elif len(view) <= PIECE_BYTES:
                 checksum = xxh3_64_intdigest(view)

@@ -6,6 +6,7 @@ import ctypes
 import fcntl
 import itertools
 import mmap
+import operator
 import os
 import threading
 import weakref
@@ -21,6 +22,7 @@ _MAP_FIXED = 0x10
 regions: dict[int, weakref.ref[Region]] = {}
 _numbers = itertools.count(1)
 _detach_lock = threading.Lock()
+_is_readonly = operator.attrgetter("readonly")
 
 
 def _reset_after_fork() -> None:
@@ -110,13 +112,6 @@ def allocate(nbytes: int) -> memoryview:
     return memoryview(region)
 
 
-class Block(NamedTuple):
-    """A buffer and the position of its key in the chain."""
-
-    position: int
-    view: memoryview
-
-
 def _tensor_view(tensor: Any) -> memoryview:
     """The bytes of a torch tensor, which does not implement the buffer protocol."""
     if tensor.device.type != "cpu" or not tensor.is_contiguous():
@@ -126,43 +121,72 @@ def _tensor_view(tensor: Any) -> memoryview:
     return memoryview(array)
 
 
-def blocks_of(buffers: Iterable[Any], start: int, *, writable: bool) -> list[Block]:
-    """Flat byte views of the buffers, numbered from `start`."""
-    blocks = []
-    for position, buffer in enumerate(buffers, start):
-        try:
-            view = memoryview(buffer)
-        except TypeError:
-            if not hasattr(buffer, "data_ptr"):
-                detail = f"{type(buffer).__name__} is not a buffer"
-                raise RequestError("buffer_invalid", detail) from None
-            view = _tensor_view(buffer)
-        if not view.nbytes:
-            raise RequestError("block_empty", f"the buffer of key {position} is empty")
-        if writable and (view.readonly or not view.c_contiguous):
-            detail = f"the buffer of key {position} is read-only or not contiguous"
-            raise RequestError("buffer_invalid", detail)
-        if not view.c_contiguous:
-            view = memoryview(view.tobytes())
-        blocks.append(Block(position, view.cast("B")))
-    return blocks
+def _view_of(buffer: Any, position: int, writable: bool) -> memoryview:
+    try:
+        view = memoryview(buffer)
+    except TypeError:
+        if not hasattr(buffer, "data_ptr"):
+            detail = f"{type(buffer).__name__} is not a buffer"
+            raise RequestError("buffer_invalid", detail) from None
+        view = _tensor_view(buffer)
+    if not view.nbytes:
+        raise RequestError("block_empty", f"the buffer of key {position} is empty")
+    if writable and (view.readonly or not view.c_contiguous):
+        detail = f"the buffer of key {position} is read-only or not contiguous"
+        raise RequestError("buffer_invalid", detail)
+    return (view if view.c_contiguous else memoryview(view.tobytes())).cast("B")
 
 
-def find_regions(views: Iterable[memoryview]) -> list[tuple[Region | None, int]]:
-    """The region and offset of each view; `(None, 0)` for private memory."""
+def views_of(buffers: Iterable[Any], start: int, *, writable: bool) -> list[memoryview]:
+    """Flat byte views of the buffers of the keys from `start` on."""
+    buffers = list(buffers)
+    try:
+        views = [memoryview(buffer).cast("B") for buffer in buffers]
+        if all(views) and not (writable and any(map(_is_readonly, views))):
+            return views
+    except TypeError:  # A tensor, a buffer that is not contiguous, or a mistake.
+        pass
+    return [_view_of(buffer, position, writable) for position, buffer in enumerate(buffers, start)]
+
+
+class Places(NamedTuple):
+    """The region number and offset of each view, and the regions by number. Number 0 is private memory."""
+
+    numbers: list[int]
+    offsets: list[int]
+    regions: dict[int, Region]
+
+
+def private(count: int) -> Places:
+    return Places([0] * count, [0] * count, {})
+
+
+def _shared_region(live: list[Region | None], address: int, length: int) -> Region | None:
+    for region in live:
+        if region is not None and region.start <= address <= region.end - length and not region.closed:
+            return region if region.is_shared(address - region.start, length) else None
+    return None
+
+
+def find_places(views: list[memoryview]) -> Places:
     live = [ref() for ref in regions.copy().values()]
-    found: list[tuple[Region | None, int]] = []
-    region = None
-    for view in views:
-        address = 0 if view.readonly or not live else address_of(view)
-        if region is None or not region.start <= address < region.end:
-            for region in live:
-                if region is not None and region.start <= address < region.end:
-                    break
-            else:
-                region = None
-        if region is not None and not region.closed and region.is_shared(address - region.start, len(view)):
-            found.append((region, address - region.start))
-        else:
-            found.append((None, 0))
-    return found
+    if not live:
+        return private(len(views))
+    try:
+        addresses = list(map(ctypes.addressof, map(ctypes.c_char.from_buffer, views)))
+    except TypeError:
+        addresses = [0 if view.readonly else address_of(view) for view in views]
+    # Usually all views lie in one region.
+    low = min(addresses)
+    if (region := _shared_region(live, low, max(map(operator.add, addresses, map(len, views))) - low)) is not None:
+        start = region.start
+        return Places([region.number] * len(views), [address - start for address in addresses], {region.number: region})
+    places = private(len(views))
+    for at, (address, view) in enumerate(zip(addresses, views, strict=True)):
+        if (region := _shared_region(live, address, len(view))) is not None:
+            places.numbers[at], places.offsets[at], places.regions[region.number] = region.number, address - region.start, region
+    return places
+
+
+def is_shared(view: memoryview) -> bool:
+    return bool(find_places([view]).regions)

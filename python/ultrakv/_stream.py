@@ -56,7 +56,7 @@ class Stream:
         self.socket = sock
         self.deadline = 0.0
         self._unread = b""
-        self._lookahead = bytearray(_LOOKAHEAD_BYTES)
+        self._lookahead = memoryview(bytearray(_LOOKAHEAD_BYTES))
         self._set_tick()
 
     def _set_tick(self) -> None:
@@ -90,11 +90,11 @@ class Stream:
                 parts[0] = memoryview(parts[0])[sent:]
         parts.clear()
 
-    def _fill(self, length: int) -> None:
+    def _fill(self, length: int, ahead: int = 4096) -> None:
         while len(self._unread) < length:
             self._check_deadline()
             try:
-                data = self.socket.recv(max(length - len(self._unread), 4096))
+                data = self.socket.recv(max(length - len(self._unread), ahead))
             except (BlockingIOError, TimeoutError):
                 continue
             if not data:
@@ -116,6 +116,14 @@ class Stream:
             raise _error(body)
         return kind, body
 
+    def skip_frames(self, kind: int, size: int, count_max: int) -> int:
+        """Waits for a frame, and discards the leading ones of this kind that have arrived. Each has `size` bytes in all."""
+        self._fill(HEADER.size, (count_max + 1) * size)
+        whole = min(len(self._unread) // size, count_max)
+        count = whole - len(self._unread[1 : whole * size : size].lstrip(bytes([kind])))
+        self._unread = self._unread[count * size :]
+        return count
+
     def read_into(self, view: memoryview, update: Callable[[Bytes], None]) -> None:
         """Fills `view`, and passes its bytes to `update` as they arrive."""
         if self._unread:
@@ -130,7 +138,7 @@ class Stream:
         self._read_piece(view, [self._lookahead])
         update(view)
 
-    def _read_piece(self, view: memoryview, lookahead: list[bytearray]) -> None:
+    def _read_piece(self, view: memoryview, lookahead: list[memoryview]) -> None:
         while view:
             self._check_deadline()
             try:
@@ -140,7 +148,7 @@ class Stream:
             if not count:
                 raise ConnectionResetError("the node closed the connection")
             if count >= len(view):
-                self._unread = bytes(self._lookahead[: count - len(view)])
+                self._unread = self._lookahead[: count - len(view)].tobytes()
                 return
             view = view[count:]
 
@@ -165,7 +173,7 @@ class TlsStream(Stream):
                     continue
         parts.clear()
 
-    def _read_piece(self, view: memoryview, lookahead: list[bytearray]) -> None:
+    def _read_piece(self, view: memoryview, lookahead: list[memoryview]) -> None:
         read: Callable[..., Any] = self.socket.read
         while view:
             self._check_deadline()

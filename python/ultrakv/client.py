@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import math
@@ -14,31 +15,31 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import asdict
 from time import monotonic
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 from urllib.parse import urlsplit
 
 from . import _memory
-from ._cluster import Cluster
-from ._connection import HELD, LOAD, STORE, Chain, Connection, Location, Member
-from ._memory import Block
+from ._cluster import Cluster, Node
+from ._connection import LOAD, STORE, VERSION_MAX, Batch, Connection
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor
+from .keys import Chain, Location, Member
 from .layout import Layout
 
 logger = logging.getLogger("ultrakv")
+T = TypeVar("T")
 
 _CALL_THREADS = 8
 _TRANSFER_THREADS = 32
 _PENDING_CALLS_MAX = 4096
 # A node gets `response_timeout` again for each so many keys that it locates.
 _KEYS_PER_TIMEOUT = 8192
-# A node serves a connection on one core, so a large transfer through shared memory uses several.
-# A store keeps two cores busy for each, because the client hashes while the node copies.
+# A node serves a connection on one core, so a large load through shared memory uses several.
 _LOAD_STRIPES_MAX = min(os.cpu_count() or 1, 4)
-_STORE_STRIPES_MAX = min((os.cpu_count() or 1) // 2, 4)
 _STRIPE_BYTES_MIN = 8 << 20
-# Nodes place and order a chain's blocks in runs of this length. Stripes keep them whole.
-_RUN_BLOCKS = 16
+_STRIPE_BLOCKS = 16
+# Sending this much costs about as much as asking whether it is cached.
+_UNLOCATED_BYTES_MAX = 128 << 10
 
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
@@ -81,17 +82,29 @@ def _milliseconds(name: str, seconds: float | None) -> bytes:
     return b',"%s_ms":%d' % (name.encode(), math.ceil(_seconds(name, seconds) * 1000))
 
 
-def _stripes(blocks: list[Block], count: int) -> list[list[Block]]:
-    """Splits the blocks for one node into at most `count` consecutive parts."""
-    count = min(count, len(blocks) * len(blocks[0].view) // _STRIPE_BYTES_MIN)
-    if count < 2 or _memory.find_regions([blocks[0].view])[0][0] is None:
-        return [blocks]
-    stripes: list[list[Block]] = [[]]
-    for block in blocks:
-        if len(stripes[-1]) * count >= len(blocks) and block.position % _RUN_BLOCKS == 0:
-            stripes.append([])
-        stripes[-1].append(block)
-    return stripes
+def _batches(location: Location, start: int, views: list[memoryview]) -> list[Batch]:
+    """The blocks from `start` on, by node."""
+    members = location.members[start - location.start : start - location.start + len(views)]
+    if members and members.count(members[0]) == len(members):
+        return [Batch(members[0], range(start, start + len(views)), views)]
+    groups: dict[Member, list[int]] = {}
+    for position, member in enumerate(members, start):
+        groups.setdefault(member, []).append(position)
+    return [Batch(member, positions, [views[position - start] for position in positions]) for member, positions in groups.items()]
+
+
+def _stripes(batch: Batch, count: int) -> list[Batch]:
+    """Splits a load into at most `count` consecutive parts."""
+    views = batch.views
+    count = min(count, len(views) * len(views[0]) // _STRIPE_BYTES_MIN, math.ceil(len(views) / _STRIPE_BLOCKS))
+    if count < 2 or not _memory.is_shared(views[0]):
+        return [batch]
+    size = math.ceil(len(views) / count)
+    return [Batch(batch.member, batch.positions[at : at + size], views[at : at + size]) for at in range(0, len(views), size)]
+
+
+def _first_undone(batches: list[Batch], end: int) -> int:
+    return min([batch.positions[batch.done] for batch in batches if batch.done < len(batch.views)], default=end)
 
 
 class Client:
@@ -131,7 +144,7 @@ class Client:
             ssl_context.set_alpn_protocols(["ultrakv/1"])
         elif ca or ssl_context:
             raise RequestError("option_invalid", "ca and ssl_context need an https URL")
-        hello = {"version": 1, "token": token, "service": service}
+        hello = {"version": 1, "version_max": VERSION_MAX, "token": token, "service": service}
         self._cluster = Cluster(
             seeds,
             json.dumps({k: v for k, v in hello.items() if v is not None}).encode(),
@@ -206,8 +219,7 @@ class Client:
 
     def is_shared(self, buffer: Any) -> bool:
         """Whether all of `buffer` is memory that local nodes can access directly."""
-        (block,) = _memory.blocks_of([buffer], 0, writable=False)
-        return _memory.find_regions([block.view])[0][0] is not None
+        return _memory.is_shared(*_memory.views_of([buffer], 0, writable=False))
 
     def gpu_pages(self, device: int, tensors: Sequence[GpuTensor], page_count: int) -> GpuPages:
         """Exports K/V pages in GPU memory, for `Namespace.load_pages` and `store_pages`.
@@ -233,119 +245,135 @@ class Client:
         future.add_done_callback(lambda _: pending.release())
         return future
 
-    def _locate_limit(self, chain: Chain) -> float:
-        return self._cluster.response_timeout * (1 + chain.count / _KEYS_PER_TIMEOUT)
+    def _run(self, node: Node | None, chain: Chain, request: Callable[[Connection], T], deadline: float, limit: float | None = None) -> T:
+        """As `Cluster.run`. If the node no longer has the chain's handle, the request is repeated with the keys."""
 
-    def _locate(self, chain: Chain, deadline: float) -> Location:
-        limit = self._locate_limit(chain)
-        location = self._cluster.run(None, lambda c: c.locate(chain), deadline, limit)
+        def attempt(connection: Connection) -> T:
+            try:
+                return request(connection)
+            except BaseException:
+                # After a refused STORE, a reset of the connection can overtake the error.
+                chain.route.handles.pop(connection.node, None)
+                raise
+
+        try:
+            return self._cluster.run(node, attempt, deadline, limit)
+        except RequestError as error:
+            if error.code != "handle_invalid":
+                raise
+        chain.may_use_handles = False
+        return self._cluster.run(node, attempt, deadline, limit)
+
+    def _locate(self, chain: Chain, start: int, deadline: float) -> Location:
+        cluster = self._cluster
+        limit = cluster.response_timeout * (1 + chain.total / _KEYS_PER_TIMEOUT)
+        # A node places new chains near the client only if it is asked on its Unix socket.
+        location, lagging = self._run(cluster.local_node(deadline), chain, lambda c: c.locate(chain, start), deadline, limit)
         self._located_at = monotonic()
+        # In version 1, only the node named for a block can deny it.
+        asked = {lagging}
+        while lagging and location.end < chain.total and (named := location.members[location.end - start]).id not in asked:
+            request = functools.partial(Connection.locate, chain=chain, start=location.end)
+            chain.route.handles.pop(named.id, None)  # A stale handle would fail this request.
+            if (response := cluster.run_on(cluster.node(named, deadline), request, deadline, limit)) is None:
+                break
+            rest, lagging = response
+            asked = {named.id} if rest.end > location.end else asked | {named.id}
+            location = Location(start, rest.end, location.members[: location.end - start] + rest.members)
+        chain.route.location = location
         return location
 
-    def _holders(self, chain: Chain, start: int, deadline: float) -> list[Member]:
-        """The holder of each block from `start` up to the first missing one."""
-        try:
-            location = self._locate(chain, deadline)
-        except UnavailableError as error:
-            logger.debug("treated as a miss: %s", error)
-            return []
-        responses = {location.node: location}
-        holders: list[Member] = []
-        for position in range(start, chain.count):
-            # The directory lags, so only the node named for a block can deny it.
-            asked: tuple[str, ...] = ()
-            while not location.placements[position] & HELD:
-                asked += (location.node,)
-                named = location.member(position)
-                if named.id in asked:
-                    return holders
-                response = responses.get(named.id) or self._cluster.run_on(
-                    self._cluster.node(named, deadline), lambda connection: connection.locate(chain), deadline, self._locate_limit(chain)
-                )
-                if response is None:
-                    return holders
-                asked += (named.id,)
-                location = responses[named.id] = response
-            holders.append(location.members[location.placements[position] ^ HELD])
-        return holders
+    def _location(self, chain: Chain, start: int, end: int, deadline: float) -> Location:
+        """The remembered location, if it begins by `start` and has the blocks up to `end` as cached; or else a new one."""
+        if not chain.is_reused:
+            return self._locate(chain, start, deadline)
+        with chain.route.learning(deadline):
+            location = chain.route.location
+            if location is not None and location.start <= start and end <= location.end:
+                return location
+            return self._locate(chain, start, deadline)
 
-    def _transfer(
-        self,
-        request: Callable[[Connection, Chain, list[Block], bytearray], None],
-        chain: Chain,
-        groups: Mapping[Member | None, list[Block]],
-        done: bytearray,
-        deadline: float,
-    ) -> None:
-        """Runs the requests of all nodes in parallel, and waits for all of them."""
+    def _has_no_choice(self, chain: Chain) -> bool:
+        """Whether a call can do without LOCATE. One each second is enough to notice other nodes."""
+        return not chain.is_reused and self._cluster.is_single_node and monotonic() < self._located_at + 1
 
-        def run(member: Member | None, blocks: list[Block]) -> None:
+    def _transfer(self, request: Callable[[Connection, Chain, Batch], None], chain: Chain, batches: list[Batch], deadline: float) -> None:
+        """Runs the batches in parallel, and waits for all of them. If a batch's node fails, another one gets the rest."""
+
+        def run(batch: Batch) -> None:
             def resume(connection: Connection) -> None:
-                if left := [block for block in blocks if not done[block.position]]:
-                    request(connection, chain, left, done)
+                if batch.done < len(batch.views):
+                    request(connection, chain, batch)
 
-            node = None if member is None else self._cluster.node(member, deadline)
-            self._cluster.run(node, resume, deadline)
+            self._run(None if batch.member is None else self._cluster.node(batch.member, deadline), chain, resume, deadline)
 
-        if not groups:
-            return
-        stripes_max = _STORE_STRIPES_MAX if request is Connection.store else _LOAD_STRIPES_MAX
-        count = stripes_max // len(groups) if self._may_share else 1
-        first, *others = [(member, stripe) for member, blocks in groups.items() for stripe in _stripes(blocks, count)]
         futures = []
         try:
-            for group in others:
-                futures.append(self._transfers.submit(run, *group))
-            run(*first)
+            for batch in batches[1:]:
+                futures.append(self._transfers.submit(run, batch))
+            if batches:
+                run(batches[0])
         finally:
             if futures:
                 wait(futures)
         for future in futures:
             future.result()
 
-    def _lookup(self, chain: Chain, deadline: float) -> int:
-        return len(self._holders(chain, 0, deadline)) if chain.count else 0
-
-    def _load(self, chain: Chain, blocks: list[Block], deadline: float) -> int:
-        if not blocks:
-            return 0
-        groups: dict[Member | None, list[Block]] = {}
-        if self._cluster.is_single_node and monotonic() < self._located_at + 1:
-            groups[None] = blocks
-        else:
-            holders = self._holders(chain, blocks[0].position, deadline)
-            for holder, block in zip(holders, blocks, strict=False):
-                groups.setdefault(holder, []).append(block)
-        done = bytearray(chain.count + 1)
+    def _holders(self, chain: Chain, deadline: float) -> list[Member]:
+        """The holder of each block up to the first missing one."""
         try:
-            self._transfer(Connection.load, chain, groups, done, deadline)
+            if chain.count:
+                location = self._locate(chain, 0, deadline)
+                return location.members[: min(location.end, chain.count)]
         except UnavailableError as error:
             logger.debug("treated as a miss: %s", error)
-        return done.index(0, blocks[0].position) - blocks[0].position
+        return []
 
-    def _store(self, chain: Chain, blocks: list[Block], deadline: float) -> int:
-        if not blocks:
+    def _lookup(self, chain: Chain, deadline: float) -> int:
+        return len(self._holders(chain, deadline))
+
+    def _load(self, chain: Chain, start: int, views: list[memoryview], deadline: float) -> int:
+        if not views:
             return 0
-        location = self._locate(chain, deadline)
-        groups: dict[Member | None, list[Block]] = {}
-        done = bytearray(chain.count + 1)
-        for block in blocks:
-            placement = location.placements[block.position]
-            if placement & HELD:
-                done[block.position] = True
+        batches, end = [], start
+        try:
+            if self._has_no_choice(chain):
+                batches, end = [Batch(None, range(start, chain.count), views)], chain.count
             else:
-                groups.setdefault(location.members[placement], []).append(block)
-        self._transfer(Connection.store, chain, groups, done, deadline)
-        return done.index(0, blocks[0].position) - blocks[0].position
+                location = self._location(chain, start, chain.count, deadline)
+                end = min(location.end, chain.count)
+                batches = _batches(location, start, views[: end - start])
+            if self._may_share:
+                batches = [stripe for batch in batches for stripe in _stripes(batch, _LOAD_STRIPES_MAX // len(batches))]
+            self._transfer(Connection.load, chain, batches, deadline)
+        except UnavailableError as error:
+            logger.debug("treated as a miss: %s", error)
+        if (loaded := _first_undone(batches, end)) < end:
+            chain.route.location = None
+        return loaded - start
+
+    def _store(self, chain: Chain, start: int, views: list[memoryview], deadline: float) -> int:
+        if not views:
+            return 0
+        if self._has_no_choice(chain) and (
+            sum(map(len, views)) <= _UNLOCATED_BYTES_MAX or (self._cluster.local_node(deadline) and _memory.is_shared(views[0]))
+        ):
+            batches = [Batch(None, range(start, chain.count), views)]
+        else:
+            location = self._location(chain, start, 0, deadline)
+            # One batch, so that no block precedes its parent, unless a node of version 1 has spread the chain.
+            batches = _batches(location, max(start, location.end), views[max(0, location.end - start) :])
+        self._transfer(Connection.store, chain, batches, deadline)
+        return _first_undone(batches, chain.count) - start
 
 
 class Namespace:
     """The blocks of one model; see `Client.namespace`.
 
     `keys` always names a chain from block 0. A block's identity is its key and all
-    keys before it. Wrong calls raise `RequestError`, and refused credentials raise
-    `AuthenticationError`. The `_async` methods return at once; leave their buffers
-    alone until the future is done.
+    keys before it. Use `Keys` to move one chain in several calls. Wrong calls raise
+    `RequestError`, and refused credentials raise `AuthenticationError`. The `_async`
+    methods return at once; leave their buffers alone until the future is done.
     """
 
     def __init__(self, client: Client, options: bytes) -> None:
@@ -355,11 +383,11 @@ class Namespace:
     def lookup(self, keys: Sequence[bytes], *, timeout: float | None = None) -> int:
         """The length of the cached prefix. An unavailable cache is a miss."""
         deadline = self._client._deadline(timeout)
-        return self._client._lookup(Chain(self._options, keys), deadline)
+        return self._client._lookup(Chain(self._options, keys, self), deadline)
 
     def lookup_async(self, keys: Sequence[bytes], *, timeout: float | None = None) -> Future[int]:
         deadline = self._client._deadline(timeout)
-        chain = Chain(self._options, keys)
+        chain = Chain(self._options, keys, self)
         return self._client._submit(self._client._lookup, chain, deadline)
 
     def load(self, keys: Sequence[bytes], buffers: Iterable[Any], start: int = 0, *, timeout: float | None = None) -> int:
@@ -439,31 +467,30 @@ class Namespace:
         """Hints to eviction that the chain will be used in `next_use` seconds."""
         client = self._client
         deadline = client._deadline(timeout)
-        chain = Chain(self._options, keys)
         hinted = Chain(self._options + _milliseconds("next_use", next_use), keys)
-        for holder in set(client._holders(chain, 0, deadline) if chain.count else ()):
+        for holder in set(client._holders(Chain(self._options, keys, self), deadline)):
             node = client._cluster.node(holder, deadline)
             with contextlib.suppress(UnavailableError):
                 client._cluster.run(node, lambda c: c.expect(hinted), deadline)
 
     def _load_call(
         self, keys: Sequence[bytes], buffers: Iterable[Any], start: int, timeout: float | None
-    ) -> tuple[Chain, list[Block], float]:
+    ) -> tuple[Chain, int, list[memoryview], float]:
         deadline = self._client._deadline(timeout)
-        blocks = _memory.blocks_of(buffers, start, writable=True)
-        if not 0 <= start <= _length(keys) - len(blocks):
-            raise _count_error(keys, blocks, start)
-        return Chain(self._options, keys[: start + len(blocks)]), blocks, deadline
+        views = _memory.views_of(buffers, start, writable=True)
+        if not 0 <= start <= _length(keys) - len(views):
+            raise _count_error(keys, views, start)
+        return Chain(self._options, keys[: start + len(views)], self), start, views, deadline
 
     def _store_call(
         self, keys: Sequence[bytes], buffers: Iterable[Any], start: int, ttl: float | None, next_use: float | None, timeout: float | None
-    ) -> tuple[Chain, list[Block], float]:
+    ) -> tuple[Chain, int, list[memoryview], float]:
         deadline = self._client._deadline(timeout)
-        blocks = _memory.blocks_of(buffers, start, writable=False)
-        if not 0 <= start == _length(keys) - len(blocks):
-            raise _count_error(keys, blocks, start)
+        views = _memory.views_of(buffers, start, writable=False)
+        if not 0 <= start == _length(keys) - len(views):
+            raise _count_error(keys, views, start)
         hints = _milliseconds("ttl", ttl) + _milliseconds("next_use", next_use)
-        return Chain(self._options + hints, keys), blocks, deadline
+        return Chain(self._options + hints, keys, self), start, views, deadline
 
 
 def _length(keys: Sequence[bytes]) -> int:

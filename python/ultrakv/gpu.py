@@ -12,8 +12,9 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from ._cluster import FAILURES, Cluster
-from ._connection import CLOSED, Chain, Connection
+from ._connection import CLOSED, Connection
 from .errors import RequestError, UltraKVError, UnavailableError
+from .keys import Chain
 
 TENSORS_MAX = 512
 _HANDLE_BYTES = 64

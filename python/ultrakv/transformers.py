@@ -15,6 +15,7 @@ from transformers import (  # type: ignore[import-not-found, unused-ignore]
 
 from .client import Client
 from .errors import RequestError, UnavailableError
+from .keys import Keys
 from .layout import Layout
 
 logger = logging.getLogger("ultrakv")
@@ -96,9 +97,10 @@ class PrefixCache:
             logger.warning("the prefix was not saved: %s", error)
             return 0
 
-    def _keys(self, tokens: list[int]) -> list[bytes]:
+    def _keys(self, tokens: list[int]) -> Keys:
         size = self.layout.tokens
-        return [hashlib.sha256(struct.pack(f"<{size}q", *tokens[at : at + size])).digest() for at in range(0, len(tokens) - size + 1, size)]
+        starts = range(0, len(tokens) - size + 1, size)
+        return Keys([hashlib.sha256(struct.pack(f"<{size}q", *tokens[at : at + size])).digest() for at in starts])
 
     def _empty_blocks(self, count: int) -> Any:
         layout = self.layout

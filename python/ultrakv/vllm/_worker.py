@@ -15,6 +15,7 @@ from typing import Any
 from ..client import Client, Namespace
 from ..errors import UltraKVError, UnavailableError
 from ..gpu import GpuPages
+from ..keys import Keys
 from ._messages import Step, Transfer
 from ._pages import Pages
 
@@ -186,8 +187,10 @@ class Worker:
         return transfer.pages[loaded:]
 
     def _load_chunks(self, transfer: Transfer, fence: Any, deadline: float) -> Iterator[int]:
+        keys = Keys(transfer.keys)
+
         def load(gpu: GpuPages) -> int:
-            return self._cache.load_pages(transfer.keys, gpu, transfer.pages, transfer.start, timeout=_time_left(deadline))
+            return self._cache.load_pages(keys, gpu, transfer.pages, transfer.start, timeout=_time_left(deadline))
 
         if (loaded := self._ipc.run(load, fence)) is not None:
             yield loaded
@@ -198,7 +201,7 @@ class Worker:
             for number, (at, blocks) in enumerate(chunks):
                 for ahead, buffers in chunks[number + len(calls) : number + _CHUNKS]:
                     start, timeout = transfer.start + ahead, _time_left(deadline)
-                    calls.append(self._cache.load_async(transfer.keys, buffers, start, timeout=timeout))
+                    calls.append(self._cache.load_async(keys, buffers, start, timeout=timeout))
                 count = calls.popleft().result()
                 # A GPU would read the pinned pages, not their private copies.
                 if staging.is_detached():
@@ -217,7 +220,7 @@ class Worker:
             logger.warning("A save to UltraKV failed: %s", error)
 
     def _save_chunks(self, transfer: Transfer, fence: Any, deadline: float) -> None:
-        keys = transfer.keys
+        keys = Keys(transfer.keys)
         cached = self._cache.lookup(keys, timeout=_time_left(deadline))
 
         def store(gpu: GpuPages) -> int:

@@ -1,0 +1,118 @@
+"""The keys of a chain, and what the client has learned about them."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import struct
+import threading
+from collections.abc import Iterator, Sequence
+from time import monotonic
+from typing import NamedTuple, overload
+
+from .errors import RequestError
+
+KEYS_MAX = 65536
+KEY_BYTES_MAX = 512
+
+
+class Member(NamedTuple):
+    id: str
+    address: str
+
+
+class Location(NamedTuple):
+    """Blocks `start` to `end` are cached. `members` has a node for each block from `start` on: its holder, or where to store it."""
+
+    start: int
+    end: int
+    members: list[Member]
+
+
+class Route:
+    """What is known about a chain in one namespace."""
+
+    def __init__(self) -> None:
+        self.location: Location | None = None
+        # By node id, for the whole chain. 0 means that the node could not keep it.
+        self.handles: dict[str, int] = {}
+        self._lock = threading.Lock()
+
+    @contextlib.contextmanager
+    def learning(self, deadline: float) -> Iterator[None]:
+        """Makes concurrent calls wait for one LOCATE instead of sending their own."""
+        is_locked = self._lock.acquire(timeout=min(max(deadline - monotonic(), 0), threading.TIMEOUT_MAX))
+        try:
+            yield
+        finally:
+            if is_locked:
+                self._lock.release()
+
+
+class Keys(Sequence[bytes]):
+    """The keys of one transfer that takes several calls. Pass it, or a prefix ``keys[:n]``, in place of a list.
+
+    The chain is located once, and each node receives the keys once. A prefix takes
+    constant time and shares that state. `lookup` always asks the cluster, but `store`
+    skips the blocks that were cached at the last lookup, so create a new `Keys` for
+    each transfer. Threads can share it.
+    """
+
+    __slots__ = ("_count", "_data", "_keys", "_lengths", "_routes")
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        try:
+            data, lengths = b"".join(keys), list(map(len, keys))
+        except TypeError:
+            raise RequestError("key_invalid", "keys must be a list of bytes") from None
+        # The first pass exhausts an iterator, and the length of an array is not in bytes.
+        if sum(lengths) != len(data):
+            raise RequestError("key_invalid", "keys must be a list of bytes")
+        if len(lengths) > KEYS_MAX:
+            raise RequestError("chain_too_long", f"a chain has at most {KEYS_MAX} keys")
+        if lengths and not 0 < min(lengths) <= max(lengths) <= KEY_BYTES_MAX:
+            raise RequestError("key_invalid", f"a key has 1 to {KEY_BYTES_MAX} bytes")
+        self._keys, self._data, self._lengths, self._count = list(keys), data, lengths, len(lengths)
+        self._routes: dict[object, Route] = {}
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[bytes]:
+        return itertools.islice(self._keys, self._count)
+
+    @overload
+    def __getitem__(self, index: int) -> bytes: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[bytes]: ...
+
+    def __getitem__(self, index: int | slice) -> bytes | Sequence[bytes]:
+        if not isinstance(index, slice):
+            return self._keys[range(self._count)[index]]
+        positions = range(self._count)[index]
+        if positions.start or positions.step != 1:
+            return list(map(self._keys.__getitem__, positions))
+        prefix = object.__new__(Keys)
+        prefix._keys, prefix._data, prefix._lengths, prefix._routes = self._keys, self._data, self._lengths, self._routes
+        prefix._count = len(positions)
+        return prefix
+
+
+class Chain:
+    """The options and keys of one call."""
+
+    def __init__(self, options: bytes, keys: Sequence[bytes], namespace: object = None) -> None:
+        """`options` is a JSON object without its closing brace."""
+        self.options = options
+        self._keys = keys if isinstance(keys, Keys) else Keys(keys)
+        self.count = self._keys._count
+        # A call about a prefix locates the whole chain, for the calls that follow.
+        self.total = len(self._keys._lengths)
+        self.is_reused = self._keys is keys
+        self.may_use_handles = True
+        self.route = self._keys._routes.setdefault(namespace, Route())
+
+    def encode_keys(self, count: int) -> bytes:
+        lengths = self._keys._lengths[:count]
+        return struct.pack(f"<I{count}H", count, *lengths) + self._keys._data[: sum(lengths)]
