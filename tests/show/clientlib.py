@@ -1,6 +1,7 @@
 """What the scripts and tests of the Python client share. They use the package in this tree, which needs `xxhash`."""
 
 import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -30,6 +31,11 @@ def binary():
 
 def start_node(binary, settings=None, **options):
     return lib.Node(binary, json.dumps(settings or {}), **options)
+
+
+def start_cluster(binary, count, settings=None, **options):
+    settings = settings or {}
+    return nodes.Cluster(binary, count, settings | {"cluster": PATIENT_CLUSTER | settings.get("cluster", {})}, **options)
 
 
 def url(node):
@@ -62,14 +68,14 @@ def trace_chains(trace):
     return [[b"%d" % block for block in request] for request in requests if request]
 
 
-def replay(client, chains, block_tokens, block_bytes):
-    """Loads the cached prefix of each chain and stores the rest. Returns the number of blocks that were loaded."""
-    cache = client.namespace("replay", tokens=block_tokens)
-    block = client.buffer(block_bytes)
+def replay(clients, chains, block_tokens, block_bytes):
+    """The clients take turns to load the cached prefix of a chain and store the rest. Returns the number of blocks that were loaded."""
+    caches = [client.namespace("replay", tokens=block_tokens) for client in clients]
+    block = clients[0].buffer(block_bytes)
     # Incompressible, so that no codec makes room.
     block[:] = payload(b"block", block_bytes)
     hits = 0
-    for keys in chains:
+    for cache, keys in zip(itertools.cycle(caches), chains):
         found = cache.load(keys, [block] * len(keys))
         cache.store(keys, [block] * (len(keys) - found), start=found)
         hits += found
@@ -112,8 +118,16 @@ def peak_resident_bytes(node):
 
 
 def cpu_seconds(pid):
-    stat = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
+    """Reads the clock that `clock_getcpuclockid` would return; /proc counts in steps of 10 ms."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def timed(move, seconds):
+    """Calls `move` again and again. Returns the sum of its results, and the exact seconds."""
+    total, began = 0, time.perf_counter()
+    while (elapsed := time.perf_counter() - began) < seconds:
+        total += move()
+    return total, elapsed
 
 
 def metric(node, name):
