@@ -24,6 +24,8 @@ mod start;
 mod throttle;
 
 #[cfg(test)]
+mod golden;
+#[cfg(test)]
 mod tests;
 
 pub use ultrakv_actors::{

@@ -12,6 +12,10 @@ pub mod rebalance;
 pub mod replica;
 pub mod tenure;
 
+#[cfg(test)]
+#[path = "../../src/golden.rs"]
+mod golden;
+
 use serde::{Deserialize, Serialize};
 
 /// A version of one slot's ownership; grows when the slot changes hands.

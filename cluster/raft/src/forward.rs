@@ -483,3 +483,14 @@ fn failure(answer: Result<(Reply, Bytes), ControlError>) -> ControlError {
         Ok(_) => ControlError::Unknown,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_keep_their_golden_bytes() {
+        crate::golden::check::<ForwardHead>("forward", rmp_serde::to_vec_named);
+        crate::golden::check::<Reply>("forward.response", rmp_serde::to_vec_named);
+    }
+}

@@ -27,6 +27,9 @@ mod votes;
 mod watchdog;
 
 #[cfg(test)]
+#[path = "../../src/golden.rs"]
+mod golden;
+#[cfg(test)]
 pub(crate) mod tests;
 
 pub use control::ControlError;

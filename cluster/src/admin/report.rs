@@ -134,3 +134,13 @@ impl ClusterHandle {
         answers
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_keep_their_golden_bytes() {
+        crate::golden::check::<NodeReport>("mesh.report", rmp_serde::to_vec_named);
+    }
+}

@@ -207,3 +207,17 @@ pub(super) fn unpack<T: DeserializeOwned>(
 ) -> Result<T, BackupError> {
     rmp_serde::from_slice(&response.payload).map_err(|error| failed(node, error))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_keep_their_golden_bytes() {
+        crate::golden::check::<Found>("backup.found", rmp_serde::to_vec_named);
+        crate::golden::check::<Request>("backup", rmp_serde::to_vec);
+        crate::golden::check::<crate::entry::SlotPage>("backup.entries", rmp_serde::to_vec);
+        crate::golden::check::<Listing>("backup.listing", rmp_serde::to_vec);
+        crate::golden::check_bytes("backup.head", &pack(Kind::Answer, &()).unwrap().header);
+    }
+}

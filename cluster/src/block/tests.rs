@@ -1,6 +1,7 @@
 //! Tests of blocks on three real nodes, with channels in place of the network and a list in place of the Raft log.
 
 mod encoded;
+mod golden;
 mod holds;
 mod hostile;
 mod moves;

@@ -18,6 +18,9 @@ pub mod tls;
 pub mod trace;
 
 #[cfg(test)]
+#[path = "../../src/golden.rs"]
+mod golden;
+#[cfg(test)]
 mod tests;
 
 pub use address_book::{AddressBook, Direction, LaneChange, LaneError, LaneEvent, PeerState};

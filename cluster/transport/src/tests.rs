@@ -2,6 +2,7 @@
 
 mod bulk;
 mod fixture;
+mod golden;
 mod hostile;
 mod mesh;
 mod quic;

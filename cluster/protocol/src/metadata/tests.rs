@@ -1,6 +1,7 @@
 //! Tests of each command's guarantees, and that replicas that apply the same commands agree, starting from any snapshot.
 
 mod deletions;
+mod golden;
 mod jobs;
 mod logs;
 mod replicas;

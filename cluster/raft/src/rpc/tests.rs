@@ -90,3 +90,28 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn messages_keep_their_golden_bytes() {
+    crate::golden::check::<AppendHead>("raft.append", rmp_serde::to_vec_named);
+    crate::golden::check::<openraft::raft::AppendEntriesResponse<RaftId>>(
+        "raft.append.response",
+        rmp_serde::to_vec_named,
+    );
+    crate::golden::check::<Membership>("raft.append.members", rmp_serde::to_vec_named);
+    crate::golden::check::<VoteHead>("raft.vote", rmp_serde::to_vec_named);
+    crate::golden::check::<openraft::raft::VoteResponse<RaftId>>(
+        "raft.vote.response",
+        rmp_serde::to_vec_named,
+    );
+    crate::golden::check::<SnapshotHead>("raft.snapshot", rmp_serde::to_vec_named);
+    crate::golden::check::<PieceHead>("raft.snapshot.piece", rmp_serde::to_vec_named);
+    crate::golden::check::<Vote>("raft.snapshot.response", rmp_serde::to_vec_named);
+    crate::golden::check::<SnapshotMeta>("raft.snapshot.meta", rmp_serde::to_vec);
+    let folder = tempfile::tempdir().unwrap();
+    let file = crate::snapshot::SnapshotFile::current(folder.path());
+    let chunks = ["one", "two"].map(Bytes::from).into_iter();
+    file.write(&SnapshotMeta::default(), chunks).unwrap();
+    crate::golden::check_bytes("raft.snapshot.file", &std::fs::read(file.path()).unwrap());
+    file.verify().unwrap();
+}

@@ -213,3 +213,9 @@ async fn nobody_asks_for_another_and_only_the_leader_grants() {
         bench.stop(node).await;
     }
 }
+
+#[test]
+fn messages_keep_their_golden_bytes() {
+    crate::golden::check::<TenureAsk>("tenure", rmp_serde::to_vec_named);
+    crate::golden::check::<super::TenureAnswer>("tenure.response", rmp_serde::to_vec_named);
+}

@@ -139,6 +139,12 @@ mod tests {
     }
 
     #[test]
+    fn messages_keep_their_golden_bytes() {
+        crate::golden::check::<Head>("entry.note.head", rmp_serde::to_vec_named);
+        crate::golden::check::<Note>("entry.note", rmp_serde::to_vec_named);
+    }
+
+    #[test]
     fn notes_arrive_as_they_were_said_in_frames_that_fit_a_small_lane() {
         let notes: Vec<_> = (0..9).map(|slot| note(slot, 1 << 20)).collect();
         let parcels = pack(&notes).unwrap();

@@ -231,3 +231,16 @@ impl ClusterHandle {
         Some(address)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_keep_their_golden_bytes() {
+        crate::golden::check::<Head>("entry.query.head", rmp_serde::to_vec_named);
+        crate::golden::check::<Query>("entry.query", rmp_serde::to_vec_named);
+        crate::golden::check::<Names>("entry.query.names", rmp_serde::to_vec_named);
+        crate::golden::check::<Option<String>>("entry.query.address", rmp_serde::to_vec_named);
+    }
+}

@@ -119,6 +119,15 @@ mod tests {
     }
 
     #[test]
+    fn messages_keep_their_golden_bytes() {
+        crate::golden::check::<RequestHead>("entry.head", rmp_serde::to_vec_named);
+        crate::golden::check::<Request>("entry", rmp_serde::to_vec_named);
+        crate::golden::check::<ResponseHead>("entry.response.head", rmp_serde::to_vec_named);
+        crate::golden::check::<Answer>("entry.response", rmp_serde::to_vec_named);
+        crate::golden::check::<Vec<Step>>("entry.commit", rmp_serde::to_vec);
+    }
+
+    #[test]
     fn questions_and_answers_arrive_as_they_were_sent() {
         let slot = entry_slot(b"key");
         let sent = ask(slot, 99, &request(b"key"), EntryAck::Disk).unwrap();

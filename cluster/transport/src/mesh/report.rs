@@ -58,3 +58,21 @@ impl Actor for ReportActor {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ractor::Message as _;
+    use ractor::message::SerializedMessage;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_request_keeps_its_golden_bytes() {
+        let (reply, _response) = ractor::concurrency::oneshot();
+        let sent = ReportMsg::Report(reply.into()).serialize();
+        let Ok(SerializedMessage::Call { variant, args, .. }) = sent else {
+            panic!("not a call");
+        };
+        crate::golden::check_bytes("mesh.request", &[variant.into_bytes(), args].concat());
+    }
+}

@@ -1,0 +1,113 @@
+//! Golden tests of the metadata that nodes exchange: commands, outcomes, log entries and snapshots.
+
+use std::sync::Arc;
+
+use rmp_serde::to_vec;
+
+use super::*;
+use crate::Epoch;
+use crate::directory::Life;
+use crate::golden::{check, check_bytes};
+use crate::metadata::state::Core;
+
+#[test]
+fn messages_keep_their_golden_bytes() {
+    check::<Command>("metadata.command", to_vec);
+    check::<Outcome>("metadata.outcome", to_vec);
+    check::<Core>("metadata.snapshot.core", to_vec);
+}
+
+const PLACE: Place = Place {
+    slot: 3,
+    key: DirectoryKey::from_u128(4),
+};
+
+fn batch(sections: &[Section]) -> Vec<u8> {
+    let mut builder = BatchBuilder::new();
+    assert!(sections.iter().all(|section| builder.push(section)));
+    builder.finish()
+}
+
+/// The first report of a shard, with a block in each tier.
+fn report(boot: BootId) -> Section {
+    let tiers = [Tier::Device, Tier::Host, Tier::Disk, Tier::Archive];
+    let adds = tiers.into_iter().zip(5..).map(|(tier, slot)| Change::Add {
+        place: Place { slot, ..PLACE },
+        form: Form::new(tier, 2).unwrap(),
+    });
+    Section::Report {
+        boot,
+        sequence: 1,
+        changes: adds.chain([Change::Remove { place: PLACE }]).collect(),
+    }
+}
+
+#[test]
+fn a_log_entry_with_a_directory_batch_keeps_its_golden_bytes() {
+    let (Incarnation { node, boot }, sequence, place) = (life(1, 2), 7, PLACE);
+    let sections = [
+        Section::Open(Life {
+            node,
+            shard: 6,
+            boot,
+        }),
+        report(boot),
+        Section::InventoryBegin { boot, sequence },
+        Section::InventoryEnd { boot, sequence },
+        Section::Correction {
+            boot,
+            sequence,
+            place,
+        },
+        Section::Close(node),
+    ];
+    let batch = batch(&sections);
+    assert_eq!(crate::directory::decode(&batch).unwrap(), sections);
+    let commands = [found(), Command::Directory(DirectoryBatch(batch))];
+    let mut builder = EntryBuilder::new();
+    assert!(commands.iter().all(|command| builder.push(command)));
+    let (bytes, _) = builder.finish();
+    check_bytes("metadata.entry", &bytes);
+    assert_eq!(Entry::decode(&bytes).unwrap().0, commands);
+}
+
+/// A snapshot has 300 kB, so its golden bytes are a digest.
+#[test]
+fn a_snapshot_keeps_its_golden_bytes() {
+    let mut rig = Rig {
+        state: State::new(),
+        index: 0,
+    };
+    let (member, versions) = (life(1, 2), VersionRange { min: 1, max: 4 });
+    let targets: Arc<[NodeId]> = Arc::new([member.node]);
+    for command in [
+        found(),
+        Command::MemberJoin(MemberJoin {
+            versions,
+            ..about(1, 1)
+        }),
+        go(life(1, 1), MemberState::Joining, MemberState::Up),
+        Command::ShardStart {
+            life: life(1, 1),
+            shard: 0,
+            boot: member.boot,
+        },
+        Command::SlotsStage(SlotsStage::new(0, 0, &[targets])),
+        Command::SlotClaim(SlotClaim {
+            slot: 0,
+            epoch: Epoch(0),
+            member,
+        }),
+        Command::Directory(DirectoryBatch(batch(&[report(member.boot)]))),
+    ] {
+        let outcome = rig.apply(&command);
+        assert!(outcome.is_applied(), "{command:?}: {outcome:?}");
+    }
+    assert_eq!(rig.state.view().directory().unwrap().stats().records, 4);
+    let written = chunks(&rig.state);
+    check_bytes(
+        "metadata.snapshot",
+        blake3::hash(&written.concat()).as_bytes(),
+    );
+    assert_eq!(chunks(&rebuilt(&written).unwrap()), written);
+}
