@@ -24,9 +24,9 @@ struct ClientRecord<T> {
     record: T,
 }
 
-/// A table that never grows.
+/// A table with a fixed number of sets, each of which is allocated when its first client comes.
 pub struct Crowd<T> {
-    sets: Vec<[ClientRecord<T>; WAYS]>,
+    sets: Vec<Option<Box<[ClientRecord<T>; WAYS]>>>,
     seed: u64,
 }
 
@@ -36,7 +36,7 @@ impl<T: Record> Crowd<T> {
     pub fn new(clients_max: usize, seed: u64) -> Self {
         let sets = clients_max.div_ceil(WAYS).max(1);
         Self {
-            sets: vec![[ClientRecord::default(); WAYS]; sets],
+            sets: vec![None; sets],
             seed,
         }
     }
@@ -48,7 +48,7 @@ impl<T: Record> Crowd<T> {
     )]
     pub fn of(&mut self, client: &ClientKey) -> &mut T {
         let at = self.set_of(client);
-        let set = &mut self.sets[at];
+        let set = self.sets[at].get_or_insert_default();
         let mut first_over = 0;
         for (index, place) in set.iter().enumerate() {
             if place.client == *client {
@@ -68,7 +68,7 @@ impl<T: Record> Crowd<T> {
     /// What is known of a client, if anything is. Nobody is driven out by the question.
     #[must_use]
     pub fn find(&self, client: &ClientKey) -> Option<&T> {
-        let mut set = self.sets.get(self.set_of(client))?.iter();
+        let mut set = self.sets.get(self.set_of(client))?.as_ref()?.iter();
         set.find(|place| place.client == *client)
             .map(|place| &place.record)
     }
@@ -84,9 +84,9 @@ impl<T: Record> Crowd<T> {
         digest % self.sets.len()
     }
 
-    /// What the table takes, whoever comes.
+    /// The bytes of the sets that are allocated.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.sets.capacity() * size_of::<[ClientRecord<T>; WAYS]>()
+        self.sets.iter().flatten().count() * size_of::<[ClientRecord<T>; WAYS]>()
     }
 }

@@ -75,9 +75,10 @@ impl Meter {
         let (window_ns, each_ns) = spans(rate);
         let now_ns = now.0.saturating_mul(1_000_000);
         let bucket = self.buckets.of(client);
-        // A rate that was lowered leaves nobody waiting longer than its own window.
-        let missing_ns = bucket.full_at_ns.saturating_sub(now_ns).min(window_ns);
-        let there = whole((window_ns - missing_ns) / each_ns).min(rate.requests);
+        // Neither a debt nor a rate that was changed leaves a client waiting longer than the window.
+        let missing_ns_max = window_ns.saturating_add(window_ns.saturating_sub(each_ns));
+        let missing_ns = bucket.full_at_ns.saturating_sub(now_ns).min(missing_ns_max);
+        let there = whole(window_ns.saturating_sub(missing_ns) / each_ns).min(rate.requests);
         let taken = wants(there).min(there);
         let missing_ns = missing_ns + u64::from(taken) * each_ns;
         bucket.full_at_ns = now_ns.saturating_add(missing_ns);

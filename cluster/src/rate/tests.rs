@@ -57,6 +57,18 @@ fn what_was_used_beyond_a_quota_flows_in_before_anything_is_there_again() {
 }
 
 #[test]
+fn a_refused_request_does_not_cancel_a_debt_of_up_to_a_window() {
+    for (used, wait_ms) in [(150, 30_600), (1_000, 60_000)] {
+        let mut meter = Meter::new(16, 0);
+        let (rate, me) = (Rate::per_minute(100), client(1));
+        meter.charge(&me, rate, Now(0), used);
+        let mut draw = |now| meter.draw(&me, rate, Now(now), |_| 1);
+        assert_eq!(draw(0).wait_ms, wait_ms);
+        assert_eq!((draw(wait_ms - 1).taken, draw(wait_ms).taken), (0, 1));
+    }
+}
+
+#[test]
 fn a_node_goes_by_what_it_heard_for_a_second_and_by_a_refusal_as_long_as_it_holds() {
     let (mut meter, mut purses) = (Meter::new(16, 0), LocalBuckets::new(16, 0));
     let (rate, me) = (Rate::per_minute(60), client(1));
@@ -76,11 +88,10 @@ fn a_node_goes_by_what_it_heard_for_a_second_and_by_a_refusal_as_long_as_it_hold
 }
 
 #[test]
-fn a_million_strangers_take_no_memory_and_free_no_offender() {
+fn a_million_strangers_take_bounded_memory_and_free_no_offender() {
     let mut meter = Meter::new(1 << 12, 7);
     let (rate, offender) = (Rate::per_minute(100), client(u64::MAX));
-    let bytes = meter.bytes();
-    assert!(bytes <= (1 << 12) * 24, "{bytes}");
+    assert_eq!(meter.bytes(), 0);
     meter.draw(&offender, rate, Now(1_000), |there| there);
     for stranger in 0..1_000_000 {
         // A million requests in twenty seconds.
@@ -91,7 +102,7 @@ fn a_million_strangers_take_no_memory_and_free_no_offender() {
             |_| 1,
         );
     }
-    assert_eq!(meter.bytes(), bytes);
+    assert_eq!(meter.bytes(), (1 << 12) * 24);
     assert_eq!(meter.draw(&offender, rate, Now(1_020), |_| 1).taken, 0);
 }
 
@@ -244,4 +255,10 @@ async fn what_a_client_used_at_one_member_is_known_at_the_other() {
         let seen = other.count_used(&client(number), rate, 0).await;
         assert!(!seen.is_granted, "client {number}: {seen:?}");
     }
+}
+
+#[test]
+fn messages_keep_their_golden_bytes() {
+    crate::golden::check::<super::LoanRequest>("rate", rmp_serde::to_vec_named);
+    crate::golden::check::<super::Draw>("rate.response", rmp_serde::to_vec_named);
 }
