@@ -3,7 +3,10 @@
 import concurrent.futures
 import contextlib
 import os
+import random
+import socket
 import subprocess
+import time
 
 import clientlib
 import misbehaving
@@ -122,6 +125,47 @@ def test_limits_have_codes_and_keep_the_connection(port):
         assert client.call("STRLEN", "large") == b":%d\r\n" % (MIB // 2)
         # More than the sockets hold, sent before any reply is read.
         assert set(client.pipeline([["ECHO", bytes(MIB)]] * 24)) == {b"$%d\r\n%b\r\n" % (MIB, bytes(MIB))}
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_pipeline_finishes_however_it_is_split_and_read(port, seed):
+    draw = random.Random(seed)
+    key, value = f"pipeline-{seed}", draw.randbytes(30_000)
+    commands, replies = [["SET", key, value]], [OK]
+    for _ in range(700):
+        word = draw.randbytes(draw.randrange(40))
+        command, reply = draw.choice([(["GET", key], value), (["ECHO", word], word)])
+        commands.append(command)
+        replies.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+    sent, expected = b"".join(encode(*words) for words in commands), b"".join(replies)
+    # The replies exceed the sockets' buffers, so the node reads the rest of the pipeline while it waits to write.
+    with Raw(port) as client:
+        client.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        cuts, received = sorted(draw.sample(range(len(sent)), 1_000)), bytearray()
+        for start, end in zip([0, *cuts], [*cuts, len(sent)], strict=True):
+            client.socket.sendall(sent[start:end])
+            time.sleep(draw.choice([0, 0.001, 0.004]))
+            if seed % 2:
+                with contextlib.suppress(BlockingIOError):
+                    received += os.read(client.socket.fileno(), draw.randint(1, 4_000))
+        while len(received) < len(expected) and (more := client.socket.recv(draw.randint(1, 200_000))):
+            received += more
+            time.sleep(draw.choice([0, 0, 0.002]))
+        assert received == expected
+
+
+def test_pipelines_over_the_rate_are_delayed_and_not_refused(binary):
+    rate, clients, each = 2_000, 2, 3_000
+    with resplib.start_node(binary, {"limits": {"block_rate": f"{rate}/1s"}}) as node:
+        def count(_):
+            with Raw(resplib.port(node)) as client:
+                return client.pipeline([["EXISTS", "absent"]] * each)
+
+        began = time.monotonic()
+        with concurrent.futures.ThreadPoolExecutor(clients) as pool:
+            assert {reply for replies in pool.map(count, range(clients)) for reply in replies} == {b":0\r\n"}
+        # A full bucket and each client's last 256 commands do not wait.
+        assert time.monotonic() - began >= (clients * (each - 256) - rate) / rate
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])

@@ -2,6 +2,7 @@
 //! HTTP listener.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
 use tokio::sync::OwnedSemaphorePermit;
@@ -114,12 +115,41 @@ impl Gate {
     /// # Errors
     /// 429 beyond a rate, a quota, or the limit on requests in progress.
     pub async fn charge(&self, account: &Account) -> Result<Admitted, Problem> {
+        let permit = self.limits.enter()?;
+        self.count(account).await.map_err(|(problem, _)| problem)?;
+        self.admit_with(permit, account).await
+    }
+
+    /// The part of [`charge`](Self::charge) that counts the request against its rates.
+    ///
+    /// # Errors
+    /// 429, and the time until one more request is within the rate.
+    pub async fn count(&self, account: &Account) -> Result<(), (Problem, Duration)> {
+        match &account.claim {
+            Some(claim) => self.rates.count_blocks(claim).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The rest of [`charge`](Self::charge).
+    ///
+    /// # Errors
+    /// 429 beyond a quota, or the limit on requests in progress.
+    pub async fn admit(&self, account: &Account) -> Result<Admitted, Problem> {
+        self.admit_with(self.limits.enter()?, account).await
+    }
+
+    async fn admit_with(
+        &self,
+        permit: OwnedSemaphorePermit,
+        account: &Account,
+    ) -> Result<Admitted, Problem> {
         Ok(Admitted {
-            _permit: self.limits.enter()?,
-            tab: self
-                .rates
-                .count_blocks(&account.caller, account.claim.as_ref())
-                .await?,
+            _permit: permit,
+            tab: match account.claim {
+                Some(_) => self.rates.byte_meter(&account.caller).await?,
+                None => None,
+            },
         })
     }
 

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
@@ -188,19 +189,18 @@ impl RateGate {
         self.claim(caller, BLOCK_ROUTES)
     }
 
-    /// Counts a request for blocks that did not come by HTTP, and starts counting its bytes if the caller has a quota of them.
-    pub(crate) async fn count_blocks(
-        &self,
-        caller: &Caller,
-        claim: Option<&Claim>,
-    ) -> Result<Option<ByteMeter>, Problem> {
-        let Some(claim) = claim else {
-            return Ok(None);
-        };
+    /// Counts a request for blocks that did not come by HTTP. A refusal comes with the time until one is within the rate.
+    pub(crate) async fn count_blocks(&self, claim: &Claim) -> Result<(), (Problem, Duration)> {
         let (rate, allowance) = self.count(claim).await;
-        if !allowance.is_granted {
-            return Err(beyond(rate, allowance));
+        if allowance.is_granted {
+            return Ok(());
         }
+        let wait = Duration::from_millis(allowance.wait_ms.max(1));
+        Err((beyond(rate, allowance), wait))
+    }
+
+    /// Starts counting the bytes of such a request, if the caller has a quota of them.
+    pub(crate) async fn byte_meter(&self, caller: &Caller) -> Result<Option<ByteMeter>, Problem> {
         ByteMeter::open(&self.counting, caller).await
     }
 

@@ -101,6 +101,22 @@ impl<'a> Connection<'a> {
         }
     }
 
+    /// Waits like an idle connection, which a shutdown may close. False if the wait ended early, because others need the memory
+    /// of the input or of a transaction.
+    pub(super) async fn pause(&mut self, time: Duration, has_transaction: bool) -> bool {
+        self.busy = None;
+        let is_counted = has_transaction || self.input_budget.is_counted();
+        let wait = async {
+            tokio::select! {
+                () = sleep(time) => true,
+                () = until_scarce(&self.shared.buffer_bytes), if is_counted => false,
+            }
+        };
+        let is_over = Box::pin(wait).await;
+        self.mark_busy();
+        is_over
+    }
+
     /// Reads more input; false if the connection must end.
     pub(super) async fn receive(&mut self) -> bool {
         loop {

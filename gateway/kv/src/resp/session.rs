@@ -97,9 +97,12 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         let commands;
         (commands, needs_input) = session.window().await;
         let is_counted = session.reply_budget.is_counted() || session.has_large_queue();
+        let input_bytes = session.connection.input.len();
         if !session.connection.flush(is_counted).await {
             return;
         }
+        // A flush that waits reads ahead, possibly to the end of the pipeline.
+        needs_input &= session.connection.input.len() == input_bytes;
         if session.reply_budget.clear() {
             session.connection.output = ultrakv_wire::resp::Output::default();
         }
@@ -360,9 +363,18 @@ impl<'a> Session<'a> {
             pass.bytes = pass.bytes.saturating_add(bytes);
             return Ok(pass.scope);
         }
-        let (state, turn) = (&shared.state, shared.turns.acquire().await.ok());
+        let state = &shared.state;
         let account = authorize(shared, &self.credential, verb, &mut self.account)?;
-        let admitted = shared.gate.charge(account).await.map_err(failed)?;
+        // Redis clients do not retry, so they wait for their rate, and hold no turn meanwhile.
+        let mut wait_max = state.settings.limits.request_timeout;
+        while let Err((problem, wait)) = shared.gate.count(account).await {
+            if wait > wait_max || !self.connection.pause(wait, count > 1).await {
+                return Err(failed(problem));
+            }
+            wait_max = wait_max.saturating_sub(wait);
+        }
+        let turn = shared.turns.acquire().await.ok();
+        let admitted = shared.gate.admit(account).await.map_err(failed)?;
         let scope = Scope {
             shared,
             entries: if self.acks_disk {
