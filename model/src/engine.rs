@@ -1,15 +1,18 @@
 //! The engine: one loaded model, shared by every generation.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use ultrakv_cache::{BlockKind, BlockLayout, KeyInputs};
 
 use crate::config::DecoderConfig;
-use crate::decoder::{Decoder, KvGeometry};
+use crate::decoder::{Decoder, KvGeometry, count_parameters};
 use crate::generation::{BeginError, ComputeError, Generation};
 use crate::info::ModelInfo;
-use crate::load::{LoadError, Loaded, ReferenceConfig, load_built_in, load_folder, load_reference};
+use crate::load::{
+    LoadError, Loaded, ReferenceConfig, built_in_decoder, load_built_in, load_folder,
+    load_reference,
+};
 use crate::options::{EngineOptions, ModelSource, SamplingOptions};
 use crate::text::{ChatError, ChatMessage, ChatOptions, Text, TokenizeError};
 
@@ -29,12 +32,23 @@ pub struct Engine {
 
 /// What all clones of an engine share.
 pub(crate) struct Shared {
-    pub(crate) decoder: Decoder,
+    config: DecoderConfig,
+    pub(crate) decoder: OnceLock<Decoder>,
     pub(crate) text: Text,
     pub(crate) geometry: KvGeometry,
     pub(crate) pool: ThreadPool,
     info: ModelInfo,
     rope: [u8; 32],
+}
+
+impl Shared {
+    /// Runs `work` on the compute threads, after unpacking the built-in model if this is its first use.
+    pub(crate) fn compute<T: Send>(&self, work: impl FnOnce(&Decoder) -> T + Send) -> T {
+        // Waits outside the pool: a compute thread that unpacks could pick up a job that waits for it.
+        let unpack = || self.pool.install(|| built_in_decoder(self.config.clone()));
+        let decoder = self.decoder.get_or_init(unpack);
+        self.pool.install(|| work(decoder))
+    }
 }
 
 impl core::fmt::Debug for Engine {
@@ -46,7 +60,7 @@ impl core::fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Loads a model.
+    /// Loads a model. The built-in model's weights are unpacked on first use.
     ///
     /// # Errors
     /// [`LoadError`] names the file, field, tensor or option that is wrong.
@@ -91,7 +105,7 @@ impl Engine {
                 why: error.to_string(),
             })?;
         let loaded = pool.install(load)?;
-        let config = loaded.decoder.config();
+        let config = &loaded.config;
         let geometry = KvGeometry {
             layers: config.layers(),
             kv_heads: config.kv_heads,
@@ -101,9 +115,15 @@ impl Engine {
         };
         let info = describe(&loaded, &geometry, options, pool.current_num_threads())?;
         let rope = config.rope.fingerprint(config.head_size);
-        let Loaded { decoder, text, .. } = loaded;
+        let Loaded {
+            config,
+            decoder,
+            text,
+            ..
+        } = loaded;
         Ok(Self {
             shared: Arc::new(Shared {
+                config,
                 decoder,
                 text,
                 geometry,
@@ -209,7 +229,7 @@ impl Engine {
             let why = format!("{count} values are not a multiple of the hidden size {hidden}");
             return Err(ComputeError::Tensors(why.into()));
         }
-        Ok(shared.pool.install(|| shared.decoder.logits(states)))
+        Ok(shared.compute(|decoder| decoder.logits(states)))
     }
 
     /// Are all tokens in the vocabulary?
@@ -243,7 +263,7 @@ fn describe(
     options: &EngineOptions,
     threads: usize,
 ) -> Result<ModelInfo, LoadError> {
-    let config: &DecoderConfig = loaded.decoder.config();
+    let config = &loaded.config;
     let small = |option, value: usize| {
         u16::try_from(value).map_err(|_| LoadError::BadOption {
             option,
@@ -258,7 +278,7 @@ fn describe(
     Ok(ModelInfo {
         name: loaded.name.clone(),
         architecture: config.architecture,
-        parameters: loaded.decoder.parameters(),
+        parameters: count_parameters(config),
         hidden: config.hidden,
         intermediate: config.intermediate,
         layers: config.layers(),

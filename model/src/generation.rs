@@ -231,9 +231,7 @@ impl Generation {
         let (kv, first) = (&mut self.kv, self.filled);
         let end = first + rows;
         let tokens = self.tokens.get(first..end).unwrap_or_default();
-        let read = shared
-            .pool
-            .install(|| shared.decoder.read(kv, tokens, first));
+        let read = shared.compute(|decoder| decoder.read(kv, tokens, first));
         self.filled = end;
         if end == self.prompt_tokens {
             let last = read.states.len() / rows * (rows - 1);
@@ -264,9 +262,7 @@ impl Generation {
         let shared = &self.engine.shared;
         let (kv, first) = (&mut self.kv, self.filled);
         let tokens = self.tokens.get(first..end).unwrap_or_default();
-        let logits = shared
-            .pool
-            .install(|| shared.decoder.forward(kv, tokens, first, end == last));
+        let logits = shared.compute(|decoder| decoder.forward(kv, tokens, first, end == last));
         self.filled = end;
         if let Some(logits) = logits {
             self.logits = logits;
@@ -366,9 +362,7 @@ impl Generation {
         {
             let shared = &self.engine.shared;
             let (kv, first) = (&mut self.kv, self.filled);
-            let read = shared
-                .pool
-                .install(|| shared.decoder.read(kv, leading, first));
+            let read = shared.compute(|decoder| decoder.read(kv, leading, first));
             logits.extend(self.engine.logits(&read.states)?);
         }
         let rows = logits.chunks_exact(self.engine.info().vocab).zip(tokens);

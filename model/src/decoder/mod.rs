@@ -8,7 +8,7 @@ mod ops;
 mod weights;
 
 pub(crate) use kv::{KvBlocks, KvGeometry};
-pub(crate) use weights::WeightSource;
+pub(crate) use weights::{WeightSource, count_parameters};
 
 use crate::config::{DecoderConfig, Rope};
 use crate::kernel::{PackedMatrix, gate};
@@ -23,7 +23,6 @@ pub(crate) struct Decoder {
     head: PackedMatrix,
     frequencies: Vec<f32>,
     attention_factor: f32,
-    parameters: u64,
 }
 
 /// One decoder layer.
@@ -60,16 +59,6 @@ pub(crate) struct ReadRows {
 }
 
 impl Decoder {
-    /// What the decoder looks like.
-    pub(crate) fn config(&self) -> &DecoderConfig {
-        &self.config
-    }
-
-    /// Count of weights.
-    pub(crate) fn parameters(&self) -> u64 {
-        self.parameters
-    }
-
     /// Computes keys and values of `tokens`, which follow the `first` tokens already in `kv`, and, when
     /// asked, the logits after the last of them.
     ///

@@ -33,7 +33,6 @@ impl Decoder {
             .collect::<Result<Vec<_>, _>>()?;
         let norm = source.tensor("model.norm.weight", &[config.hidden])?;
         let (frequencies, attention_factor) = config.rope.frequencies(config.head_size);
-        let parameters = count_parameters(&config);
         Ok(Self {
             embedding,
             head,
@@ -42,7 +41,6 @@ impl Decoder {
             norm,
             frequencies,
             attention_factor,
-            parameters,
         })
     }
 }
@@ -111,7 +109,7 @@ impl Layer {
 }
 
 /// Distinct numbers of a decoder; the products are bounded by `config::limits`.
-fn count_parameters(config: &DecoderConfig) -> u64 {
+pub(crate) fn count_parameters(config: &DecoderConfig) -> u64 {
     let (hidden, inner) = (config.hidden, config.intermediate);
     let (queries, keys) = (config.query_width(), config.key_width());
     let attention = hidden * (queries + 2 * keys) + queries * hidden;

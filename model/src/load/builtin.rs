@@ -2,6 +2,7 @@
 //! `builtin/train.py`.
 
 use std::path::Path;
+use std::sync::OnceLock;
 
 use super::safetensors::Shards;
 use super::{LoadError, Loaded};
@@ -13,23 +14,53 @@ use crate::text::Text;
 pub const BUILT_IN_CONFIG: &str = include_str!("../../builtin/config.json");
 static WEIGHTS: &[u8] = include_bytes!("../../builtin/model.safetensors");
 const NAME: &str = "ultrakv-austen";
+/// The digest of the configuration and the weights. Computing it would make the weights resident.
+const DIGEST: [u8; 32] = [
+    53, 125, 102, 36, 238, 170, 149, 32, 184, 171, 128, 228, 166, 209, 81, 18, 58, 61, 32, 151, 82,
+    246, 124, 134, 139, 30, 240, 121, 48, 84, 151, 104,
+];
 
-/// Unpacks the built-in model.
+/// Describes the built-in model. Its weights stay in the binary until [`built_in_decoder`] unpacks them.
 pub(crate) fn load_built_in() -> Result<Loaded, LoadError> {
-    let (origin, config) = (Path::new(NAME), BUILT_IN_CONFIG.as_bytes());
-    let shards = Shards::single(origin, WEIGHTS.to_vec())?;
     Ok(Loaded {
         name: NAME.to_owned(),
-        decoder: Decoder::build(DecoderConfig::parse(origin, config)?, &shards)?,
+        config: DecoderConfig::parse(Path::new(NAME), BUILT_IN_CONFIG.as_bytes())?,
+        decoder: OnceLock::new(),
         text: Text::reference(),
-        weights_digest: shards.digest(config),
+        weights_digest: DIGEST,
         reference: false,
     })
 }
 
+#[expect(
+    clippy::expect_used,
+    reason = "the weights are part of the binary, and the tests load them"
+)]
+pub(crate) fn built_in_decoder(config: DecoderConfig) -> Decoder {
+    Shards::single(Path::new(NAME), WEIGHTS.to_vec())
+        .and_then(|shards| Decoder::build(config, &shards))
+        .expect("the built-in weights are valid")
+}
+
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::{Engine, EngineOptions, ModelSource, PrefillStep, SamplingOptions};
+
+    #[test]
+    fn the_digest_is_that_of_the_files() {
+        let shards = Shards::single(Path::new(NAME), WEIGHTS.to_vec()).unwrap();
+        assert_eq!(shards.digest(BUILT_IN_CONFIG.as_bytes()), DIGEST);
+    }
+
+    #[test]
+    fn the_weights_are_unpacked_by_the_first_computation() {
+        let engine = Engine::load(&ModelSource::BuiltIn, &EngineOptions::default()).unwrap();
+        let mut generation = engine.begin(&[1, 2], SamplingOptions::default()).unwrap();
+        assert!(engine.shared.decoder.get().is_none());
+        generation.prefill().unwrap();
+        assert!(engine.shared.decoder.get().is_some());
+    }
 
     #[test]
     fn it_finishes_english_words_also_far_into_a_text() {

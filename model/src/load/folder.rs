@@ -23,11 +23,12 @@ pub(crate) fn load_folder(folder: &Path) -> Result<Loaded, LoadError> {
     if has_revised_windows(&config, &read_json::<Value>(&config_file)?) {
         weights_digest = blake3::derive_key("ultrakv 2026 model revised windows", &weights_digest);
     }
-    let decoder = Decoder::build(config, &shards)?;
+    let decoder = Decoder::build(config.clone(), &shards)?;
     let name = name_of(folder.canonicalize().as_deref().unwrap_or(folder));
     Ok(Loaded {
         name: name.unwrap_or_else(|| "model".to_owned()),
-        decoder,
+        config,
+        decoder: decoder.into(),
         text,
         weights_digest,
         reference: false,

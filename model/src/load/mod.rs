@@ -7,20 +7,25 @@ mod reference;
 mod safetensors;
 
 pub use builtin::BUILT_IN_CONFIG;
-pub(crate) use builtin::load_built_in;
+pub(crate) use builtin::{built_in_decoder, load_built_in};
 pub use error::LoadError;
 pub(crate) use folder::load_folder;
 pub use reference::ReferenceConfig;
 pub(crate) use reference::load_reference;
 pub(crate) use safetensors::read_index;
 
+use std::sync::OnceLock;
+
+use crate::config::DecoderConfig;
 use crate::decoder::Decoder;
 use crate::text::Text;
 
 /// Everything that an engine needs of a model.
 pub(crate) struct Loaded {
     pub(crate) name: String,
-    pub(crate) decoder: Decoder,
+    pub(crate) config: DecoderConfig,
+    /// Empty for the built-in model. Any other is loaded at once, so that its errors stop the start.
+    pub(crate) decoder: OnceLock<Decoder>,
     pub(crate) text: Text,
     pub(crate) weights_digest: [u8; 32],
     pub(crate) reference: bool,

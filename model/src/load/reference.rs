@@ -146,7 +146,8 @@ pub(crate) fn load_reference(config: &ReferenceConfig) -> Result<Loaded, LoadErr
     };
     Ok(Loaded {
         name: "ultrakv-reference".to_owned(),
-        decoder: Decoder::build(config.decoder(), &weights)?,
+        config: config.decoder(),
+        decoder: Decoder::build(config.decoder(), &weights)?.into(),
         text: Text::reference(),
         weights_digest: *blake3::hash(&root).as_bytes(),
         reference: true,
