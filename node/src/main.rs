@@ -10,6 +10,7 @@ mod client;
 mod command;
 mod exit;
 mod format;
+mod heap;
 mod hub;
 mod memory;
 mod output;
@@ -22,10 +23,8 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
+    heap::avoid_huge_pages();
     let arguments = args::Arguments::parse();
     let outcome = command::run(&arguments);
     exit::code(outcome)

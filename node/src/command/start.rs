@@ -8,7 +8,7 @@ use crate::args::StartArguments;
 use crate::boot::{self, Running};
 use crate::exit::{Failure, Status};
 use crate::shutdown::{self, Grace, Interrupts};
-use crate::{settings, telemetry};
+use crate::{heap, settings, telemetry};
 
 /// Starts, serves, stops.
 pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
@@ -67,6 +67,7 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
     let asked = tokio::select! {
         name = interrupts.next() => name,
         () = stdin => "stdin closed",
+        never = heap::purge() => match never {},
         reason = running.node.stopped() => return Err(given_up(reason)),
         error = running.cluster.failed() => {
             // At once: it can hand nothing over, and others take over when it is silent.
