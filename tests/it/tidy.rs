@@ -109,6 +109,7 @@ const PURE: &[Pure] = &[
         folder: "cache",
         dependencies: &[
             "blake3",
+            "bytemuck",
             "hashbrown",
             "thiserror",
             "twox-hash",
