@@ -60,7 +60,8 @@ pub use prefetch::{
     PrefetchHandle, PrefetchReport, PrefetchSink, SourceReport as PrefetchSourceReport, Whereabouts,
 };
 pub use shard::{
-    ArenaPurge, BlockLease, BlockPage, LeasedBlock, PolicyReport, ShardReport, WriteCounts,
+    ArenaPurge, BlockLease, BlockPage, Capacity, LeasedBlock, PolicyReport, ShardReport,
+    WriteCounts,
 };
 pub use supervise::{ActorInfo, ActorState, ChildSpec};
 pub use ultrakv_disk::{

@@ -288,6 +288,7 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle
         .map(|port| {
             let link = ShardLink {
                 port: Arc::clone(port),
+                shards: Arc::clone(&ports),
                 arenas: Arc::clone(&arenas),
                 eviction: Arc::clone(&eviction),
                 prefetch: Arc::clone(&prefetch),

@@ -1,4 +1,4 @@
-//! Maps a run of blocks, or a partition of entries, to a shard of this node.
+//! Maps a partition of entries to a shard of this node, or a run of blocks to a GPU.
 //!
 //! It uses weighted rendezvous hashing: every shard derives a score from the key and the highest wins, so adding or removing a
 //! shard moves only that shard's share. The mapping is local to the node and is not replicated.

@@ -16,13 +16,12 @@ use thiserror::Error;
 
 use crate::layout::{BlockLayout, LAYOUT_VERSION};
 
-/// Most blocks of a run: consecutive blocks of a chain that share one slot, so that neighbours travel together.
+/// Most blocks of a run: consecutive blocks of a chain that share one slot, and so one table of the directory.
 pub const PLACEMENT_RUN_BLOCKS: usize = 16;
 
 /// Whether the block that has so many before it is the head of a run.
 ///
-/// Chains that part within a run put the rest of it on one shard, all of them. They mostly part near the root, where a system prompt
-/// ends, so runs are short there.
+/// Runs are short near the root, where chains mostly part. Stored formats depend on these boundaries.
 pub const fn begins_run(depth: usize) -> bool {
     match depth {
         0..=2 => true,
@@ -344,7 +343,7 @@ impl fmt::Debug for KeySpace {
 }
 
 /// The chained keys of an outside engine, which names its blocks itself.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Namespace([u8; 32]);
 
 impl Namespace {
@@ -361,16 +360,22 @@ impl Namespace {
     /// The addresses of the blocks with these names, from block 0. Each key covers the names before it, so equal names in
     /// different prefixes are different blocks.
     pub fn chain<'a>(&self, names: impl Iterator<Item = &'a [u8]>) -> Vec<BlockAddress> {
-        let mut addresses = Vec::with_capacity(names.size_hint().0);
-        let mut bytes = vec![0; 32];
+        let mut addresses = Vec::new();
+        self.extend(&mut addresses, names);
+        addresses
+    }
+
+    /// Appends the addresses of the blocks with these names to a chain of this namespace.
+    pub fn extend<'a>(&self, chain: &mut Vec<BlockAddress>, names: impl Iterator<Item = &'a [u8]>) {
+        chain.reserve(names.size_hint().0);
+        let mut bytes = Vec::new();
         for name in names {
+            bytes.clear();
+            bytes.extend_from_slice(chain.last().map_or(&[0; 32], |parent| &parent.key.0));
             bytes.extend_from_slice(name);
             let key = BlockKey(*blake3::keyed_hash(&self.0, &bytes).as_bytes());
-            addresses.push(BlockAddress::after(&addresses, key));
-            bytes.clear();
-            bytes.extend_from_slice(&key.0);
+            chain.push(BlockAddress::after(chain, key));
         }
-        addresses
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::settings::{CacheSettings, Devices, KvDtype, Settings, Strategy};
+use crate::settings::{CacheSettings, KvDtype, Settings, Strategy};
 
 /// The dimensions that decide how large a token's keys and values are.
 ///
@@ -174,35 +174,25 @@ pub fn plan(request: &PlanRequest<'_>) -> Plan {
     }
 }
 
-/// Budgets that hold no block. What counts is a shard's part: a block is never cut over shards.
+/// Budgets that hold no block.
 fn too_small(cache: &CacheSettings, block_paged_bytes: u64) -> Vec<PlanWarning> {
-    let shards = match cache.devices {
-        Devices::Count(count) => u64::from(count.max(1)),
-        // `auto` makes fewer shards before it makes them too small.
-        Devices::Auto => 1,
-    };
-    let each = match shards {
-        1 => String::new(),
-        shards => format!(" available to each of {shards} shards"),
-    };
+    let (bytes, tokens) = (cache.bytes_max, cache.tokens_max);
     let mut warnings = Vec::new();
-    let bytes = cache.bytes_max / shards;
     if bytes < block_paged_bytes {
         warnings.push(PlanWarning {
             code: "plan.no_block_fits",
-            message: format!("the {bytes} bytes{each} do not hold one block"),
-            hint: "raise cache.bytes_max, or lower cache.block_tokens or cache.devices".to_owned(),
+            message: format!("the {bytes} bytes do not hold one block"),
+            hint: "raise cache.bytes_max, or lower cache.block_tokens".to_owned(),
         });
     }
-    let tokens = cache.tokens_max.map(|tokens| tokens / shards);
     if let Some(tokens) = tokens.filter(|tokens| *tokens < u64::from(cache.block_tokens)) {
         warnings.push(PlanWarning {
             code: "plan.no_block_fits",
             message: format!(
-                "the {tokens} tokens{each} do not fill one block of {}",
+                "the {tokens} tokens do not fill one block of {}",
                 cache.block_tokens
             ),
-            hint: "raise cache.tokens_max, or lower cache.block_tokens or cache.devices".to_owned(),
+            hint: "raise cache.tokens_max, or lower cache.block_tokens".to_owned(),
         });
     }
     warnings
@@ -236,6 +226,7 @@ fn warnings(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Devices;
 
     fn seven_b(dtype: KvDtype, settings: &Settings) -> Plan {
         let strategy = settings.cache.strategy;
@@ -313,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_whose_shards_hold_no_block_is_warned_about() {
+    fn a_budget_that_holds_no_block_is_warned_about() {
         let codes = |bytes_max, tokens_max, devices| -> Vec<String> {
             let mut settings = settings(bytes_max, tokens_max);
             settings.cache.devices = devices;
@@ -324,13 +315,10 @@ mod tests {
         };
         // A block of 64 tokens takes 32 MiB.
         assert_eq!(codes(64 << 20, Some(128), Devices::Auto), [""; 0]);
-        assert_eq!(codes(64 << 20, Some(128), Devices::Count(2)), [""; 0]);
+        assert_eq!(codes(64 << 20, Some(128), Devices::Count(4)), [""; 0]);
         assert_eq!(
-            codes(64 << 20, Some(128), Devices::Count(4)),
-            [
-                "the 16777216 bytes available to each of 4 shards do not hold one block",
-                "the 32 tokens available to each of 4 shards do not fill one block of 64"
-            ]
+            codes(64 << 20, Some(32), Devices::Auto),
+            ["the 32 tokens do not fill one block of 64"]
         );
         assert_eq!(
             codes(16 << 20, None, Devices::Auto),

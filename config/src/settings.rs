@@ -113,9 +113,9 @@ pub struct CacheSettings {
     pub policy: Option<String>,
     /// How blocks are stored, where the strategy does not say or is not to decide.
     pub encoding: EncodingSettings,
-    /// The node's budget, split over its shards; never exceeded.
+    /// The node's budget; never exceeded.
     pub bytes_max: u64,
-    /// The node's budget in tokens of cached blocks, split over its shards; whichever budget is reached first binds.
+    /// The node's budget in tokens of cached blocks; whichever budget is reached first binds.
     pub tokens_max: Option<u64>,
     /// The part of `bytes_max` that entries (cached responses) may take.
     pub entry_bytes_max: u64,
@@ -228,7 +228,7 @@ impl CacheSettings {
     }
 }
 
-/// How many shards a node cuts its memory into.
+/// How many shards a node spreads its entries over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Devices {
     /// One host shard per core, and one shard per GPU.

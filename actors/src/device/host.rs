@@ -1,24 +1,21 @@
-//! The host memory device: one sparse memfd per memory region.
+//! The host memory device: one sparse anonymous mapping per arena, with huge pages where they cannot outgrow the budget.
 //!
-//! Unlike the heap, a memfd can release pages individually, and its resident size can be measured. It is never shared with
-//! another process.
+//! A huge page is several times faster to touch first and to copy, but becomes resident as a whole. An arena fills from its start,
+//! so only the huge page at the end of what was written is partly unused. Huge pages are therefore requested only ahead of that
+//! point: among discarded pages, the kernel would fill the holes again.
 
-use std::os::fd::AsFd;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
+use parking_lot::Mutex;
 
-use super::mapping::{MappedSlice, Mapping};
-use super::{Device, Memory, TierError, check_range};
+use super::mapping::{HUGE_PAGE_BYTES, MappedSlice, Mapping, system_page_bytes};
+use super::{Device, Memory, TierError};
+use crate::plan::GROWTH_MAX;
 
-/// Huge pages are asked for only when the cache's pages are whole huge pages, and declined otherwise,
-/// since some kernels give them unasked: a smaller page would take up a huge one, and the room in use
-/// would exceed the budget unseen.
-const HUGE_PAGE_BYTES: u32 = 2 << 20;
-
-/// The unit in which `stat` counts a file's room.
-const STAT_BLOCK_BYTES: u64 = 512;
+/// An arena's first bytes have small pages, so that its unused part of a huge page is at most a sixteenth of it.
+const SMALL_PAGES_BYTES: usize = 16 * HUGE_PAGE_BYTES;
 
 /// Makes memories of the machine's own memory.
 #[derive(Clone, Copy, Debug)]
@@ -39,25 +36,27 @@ impl Device for HostDevice {
         "host"
     }
 
-    fn open(&self, label: &str, size_bytes: u64) -> Result<Arc<dyn Memory>, TierError> {
-        let name = format!("ultrakv-{label}");
-        let file = rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)
-            .map_err(|error| io("memfd_create", error))?;
-        rustix::fs::ftruncate(&file, size_bytes).map_err(|error| io("ftruncate", error))?;
-        // A mapping of a file that shrinks is a crash; sealed, it cannot.
-        rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW)
-            .map_err(|error| io("sealing the memfd's size", error))?;
-        let mapping = Mapping::new(file, size_bytes).map_err(|source| TierError::Io {
-            action: "mmap",
-            source,
-        })?;
-        // Advice: a kernel set to `never` or built without refuses, and small pages do the same.
-        let huge = self.page_bytes.is_multiple_of(HUGE_PAGE_BYTES);
-        if let Err(error) = mapping.advise_huge(huge) {
-            tracing::debug!(%error, huge, "the kernel rejected the huge page advice");
+    fn open(&self, _label: &str, size_bytes: u64) -> Result<Arc<dyn Memory>, TierError> {
+        let mapping = Mapping::new(size_bytes).map_err(|source| io("mmap", source))?;
+        let all = mapping.range(0, size_bytes)?;
+        // An arena that fills the budget alone must not exceed it by the rest of a huge page.
+        let budget = mapping.range(0, size_bytes / GROWTH_MAX)?.end;
+        let is_paged_huge = usize::try_from(self.page_bytes)
+            .is_ok_and(|bytes| bytes.is_multiple_of(HUGE_PAGE_BYTES));
+        let first = if is_paged_huge { 0 } else { SMALL_PAGES_BYTES };
+        let mut huge = first..budget - budget % HUGE_PAGE_BYTES;
+        // Some kernels give huge pages unasked.
+        mapping.advise_huge(all, false);
+        if huge.is_empty() || !mapping.advise_huge(huge.clone(), true) {
+            huge = 0..0;
         }
         Ok(Arc::new(HostMemory {
             mapping: Arc::new(mapping),
+            page_bytes: system_page_bytes(),
+            residency: Mutex::new(Residency {
+                huge,
+                ..Residency::default()
+            }),
         }))
     }
 }
@@ -65,6 +64,73 @@ impl Device for HostDevice {
 #[derive(Debug)]
 struct HostMemory {
     mapping: Arc<Mapping>,
+    /// Of the operating system's pages.
+    page_bytes: usize,
+    residency: Mutex<Residency>,
+}
+
+/// Which of the system's pages are resident. Asking the kernel would take time in proportion to the arena.
+#[derive(Debug, Default)]
+struct Residency {
+    /// One bit for each page, up to the last that was written.
+    bits: Vec<u64>,
+    pages: u64,
+    /// The bytes that get huge pages when they are first written.
+    huge: Range<usize>,
+    /// Where the last huge page that was written ends.
+    huge_written: usize,
+}
+
+impl Residency {
+    fn set(&mut self, mut pages: Range<usize>, is_resident: bool) {
+        if is_resident && self.bits.len() < pages.end.div_ceil(64) {
+            self.bits.resize(pages.end.div_ceil(64), 0);
+        }
+        while !pages.is_empty()
+            && let Some(word) = self.bits.get_mut(pages.start / 64)
+        {
+            let (first, count) = (pages.start % 64, pages.len().min(64 - pages.start % 64));
+            let mask = u64::MAX >> (64 - count) << first;
+            self.pages -= u64::from(word.count_ones());
+            *word = if is_resident {
+                *word | mask
+            } else {
+                *word & !mask
+            };
+            self.pages += u64::from(word.count_ones());
+            pages.start += count;
+        }
+    }
+}
+
+impl HostMemory {
+    fn note_written(&self, mut range: Range<usize>) {
+        let mut residency = self.residency.lock();
+        if residency.huge.contains(&range.start) {
+            range.start -= range.start % HUGE_PAGE_BYTES;
+        }
+        if residency.huge.contains(&(range.end - 1)) {
+            range.end = range.end.next_multiple_of(HUGE_PAGE_BYTES);
+        }
+        residency.huge_written = residency
+            .huge_written
+            .max(range.end.min(residency.huge.end));
+        residency.set(
+            range.start / self.page_bytes..range.end.div_ceil(self.page_bytes),
+            true,
+        );
+    }
+
+    fn zero(&self, range: Range<usize>) {
+        self.mapping.write_with(range, |bytes| {
+            // A page that is absent stays so.
+            bytes
+                .iter_mut()
+                .filter(|byte| **byte != 0)
+                .for_each(|byte| *byte = 0);
+            0
+        });
+    }
 }
 
 impl Memory for HostMemory {
@@ -90,28 +156,65 @@ impl Memory for HostMemory {
         len: usize,
         fill: &mut dyn FnMut(&mut [u8]) -> usize,
     ) -> Result<(), TierError> {
-        self.mapping.write_with(offset, len, fill)
+        let range = self
+            .mapping
+            .range(offset, u64::try_from(len).unwrap_or(u64::MAX))?;
+        let written = self.mapping.write_with(range.clone(), fill).min(len);
+        if written > 0 {
+            self.note_written(range.start..range.start + written);
+        }
+        Ok(())
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError> {
-        check_range(offset, len, self.size_bytes())?;
-        if len == 0 {
+        let range = self.mapping.range(offset, len)?;
+        let first = range.start.next_multiple_of(self.page_bytes).min(range.end);
+        let end = (range.end - range.end % self.page_bytes).max(first);
+        self.zero(range.start..first);
+        self.zero(end..range.end);
+        if first == end {
             return Ok(());
         }
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        rustix::fs::fallocate(self.mapping.file().as_fd(), flags, offset, len)
-            .map_err(|error| io("fallocate(PUNCH_HOLE)", error))
+        let mut residency = self.residency.lock();
+        let written = residency.huge.start..residency.huge_written;
+        if !written.is_empty() {
+            self.mapping.advise_huge(written.clone(), false);
+            residency.huge.start = written.end;
+        }
+        residency.set(first / self.page_bytes..end / self.page_bytes, false);
+        drop(residency);
+        let released = self.mapping.release(first..end);
+        released.map_err(|source| io("madvise(DONTNEED)", source))
     }
 
     fn resident_bytes(&self) -> Result<u64, TierError> {
-        let stat = rustix::fs::fstat(self.mapping.file()).map_err(|error| io("fstat", error))?;
-        Ok(u64::try_from(stat.st_blocks).unwrap_or(0) * STAT_BLOCK_BYTES)
+        Ok(self.residency.lock().pages * u64::try_from(self.page_bytes).unwrap_or(0))
     }
 }
 
-fn io(action: &'static str, error: rustix::io::Errno) -> TierError {
-    TierError::Io {
-        action,
-        source: error.into(),
+const fn io(action: &'static str, source: std::io::Error) -> TierError {
+    TierError::Io { action, source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_huge_page_counts_as_a_whole_only_when_it_is_first_written() {
+        let memory = HostDevice::new(1 << 10).open("test", 128 * MIB).unwrap();
+        memory.write(0, &[1]).unwrap();
+        let page = memory.resident_bytes().unwrap();
+        memory.write(40 * MIB + 5, &[1]).unwrap();
+        let has_huge_pages = std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
+        let huge = if has_huge_pages { 2 * MIB } else { page };
+        assert_eq!(memory.resident_bytes().unwrap(), page + huge);
+        memory.discard(40 * MIB, 2 * MIB).unwrap();
+        memory.write(40 * MIB + 5, &[1]).unwrap();
+        // Beyond the budget that the arena was made for.
+        memory.write(64 * MIB, &[1]).unwrap();
+        assert_eq!(memory.resident_bytes().unwrap(), 3 * page);
     }
 }

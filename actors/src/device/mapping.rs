@@ -1,114 +1,118 @@
-//! A read-write mapping of a memfd. This is the crate's only unsafe module.
+//! An anonymous read-write mapping. This is the crate's only unsafe module.
 //!
 //! Callers must keep readers and writers of a range apart; [`super::Region`] does that.
 
 #![expect(
     unsafe_code,
-    reason = "bytes of a shared mapping are reachable through raw pointers only"
+    reason = "bytes of a mapping that threads share are reachable through raw pointers only"
 )]
 
-use std::fs::File;
-use std::os::fd::OwnedFd;
+use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
-use memmap2::{Advice, MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 
 use super::{TierError, check_range};
 
-/// A whole file of fixed size in memory, and its file.
+pub(super) const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// The size of the operating system's pages.
+pub(super) fn system_page_bytes() -> usize {
+    // SAFETY: it only reads a value of the process.
+    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    usize::try_from(bytes).unwrap_or(4 << 10)
+}
+
+/// Memory of a fixed size that begins at a huge page, and takes up nothing until it is written.
 #[derive(Debug)]
 pub(super) struct Mapping {
-    file: File,
     map: MmapRaw,
+    /// Where the memory begins in `map`.
+    start: usize,
     size_bytes: u64,
 }
 
 impl Mapping {
-    /// Maps a file that must have this size and be sealed against any other.
-    pub(super) fn new(file: OwnedFd, size_bytes: u64) -> std::io::Result<Self> {
-        let file = File::from(file);
-        let len = usize::try_from(size_bytes).map_err(std::io::Error::other)?;
-        let map = MmapOptions::new().len(len).map_raw(&file)?;
+    pub(super) fn new(size_bytes: u64) -> io::Result<Self> {
+        let len = usize::try_from(size_bytes).map_err(io::Error::other)?;
+        let mut options = MmapOptions::new();
+        let options = options.len(len.saturating_add(HUGE_PAGE_BYTES));
+        let map = MmapRaw::from(options.no_reserve_swap().map_anon()?);
+        // Cached prompts do not belong in a core dump.
+        map.advise(Advice::DontDump)?;
+        let address = map.as_ptr().addr();
         Ok(Self {
-            file,
+            start: address.next_multiple_of(HUGE_PAGE_BYTES) - address,
             map,
             size_bytes,
         })
-    }
-
-    pub(super) fn file(&self) -> &File {
-        &self.file
     }
 
     pub(super) fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// Asks for huge pages, or asks for none.
-    pub(super) fn advise_huge(&self, huge: bool) -> std::io::Result<()> {
-        self.map.advise(if huge {
-            Advice::HugePage
-        } else {
-            Advice::NoHugePage
-        })
+    /// Asks for huge pages in a range, or asks for none. Those that it has stay. Returns whether the kernel has them at all.
+    pub(super) fn advise_huge(&self, range: Range<usize>, huge: bool) -> bool {
+        let advice = match huge {
+            true => Advice::HugePage,
+            false => Advice::NoHugePage,
+        };
+        let advised = self
+            .map
+            .advise_range(advice, self.start + range.start, range.len());
+        advised.is_ok()
     }
 
-    /// Lends a range to `fill`. The caller holds the only claim on it.
+    /// Returns whole system pages of a [checked](Self::range) range to the kernel. The caller holds the only claim on them.
+    pub(super) fn release(&self, range: Range<usize>) -> io::Result<()> {
+        let (offset, advice) = (self.start + range.start, UncheckedAdvice::DontNeed);
+        // SAFETY: the range is inside the mapping, and no slice over it exists that could see it turn to zeros.
+        unsafe { self.map.unchecked_advise_range(advice, offset, range.len()) }
+    }
+
+    /// Lends a [checked](Self::range) range to `fill`. The caller holds the only claim on it.
     pub(super) fn write_with(
         &self,
-        offset: u64,
-        len: usize,
-        fill: &mut dyn FnMut(&mut [u8]) -> usize,
-    ) -> Result<(), TierError> {
-        let start = self.checked_start(offset, u64::try_from(len).unwrap_or(u64::MAX))?;
-        // SAFETY: `start` is inside the mapping, which lives as long as `self`.
-        let to = unsafe { self.map.as_mut_ptr().add(start) };
-        // SAFETY: the whole range is mapped and initialised (fresh pages read as zero), and the file
-        // is sealed against shrinking. The caller holds the only claim on the range, so no other
-        // slice over it exists.
-        fill(unsafe { std::slice::from_raw_parts_mut(to, len) });
-        Ok(())
+        range: Range<usize>,
+        fill: impl FnOnce(&mut [u8]) -> usize,
+    ) -> usize {
+        let to = self.map.as_mut_ptr().wrapping_add(self.start + range.start);
+        // SAFETY: the whole range is mapped and initialised (fresh pages read as zero). The caller holds the only claim on it, so
+        // no other slice over it exists.
+        fill(unsafe { std::slice::from_raw_parts_mut(to, range.len()) })
     }
 
-    fn checked_start(&self, offset: u64, len: u64) -> Result<usize, TierError> {
+    /// The `len` bytes at `offset`, if they are inside the memory.
+    pub(super) fn range(&self, offset: u64, len: u64) -> Result<Range<usize>, TierError> {
         check_range(offset, len, self.size_bytes)?;
-        usize::try_from(offset).map_err(|_| TierError::OutOfRange {
-            offset,
-            len,
-            size: self.size_bytes,
-        })
+        // The size is a `usize`.
+        let narrow = |bytes: u64| usize::try_from(bytes).unwrap_or(0);
+        Ok(narrow(offset)..narrow(offset + len))
     }
 }
 
 /// Bytes of a mapping that keep the whole mapping alive; an owner for [`bytes::Bytes`].
 pub(super) struct MappedSlice {
     mapping: Arc<Mapping>,
-    start: usize,
-    len: usize,
+    range: Range<usize>,
 }
 
 impl MappedSlice {
     /// The bytes at `offset`. The caller's claim keeps writers away while they are used.
     pub(super) fn new(mapping: Arc<Mapping>, offset: u64, len: u64) -> Result<Self, TierError> {
-        let start = mapping.checked_start(offset, len)?;
-        let size = mapping.size_bytes;
-        let len = usize::try_from(len).map_err(|_| TierError::OutOfRange { offset, len, size })?;
-        Ok(Self {
-            mapping,
-            start,
-            len,
-        })
+        let range = mapping.range(offset, len)?;
+        Ok(Self { mapping, range })
     }
 }
 
 impl AsRef<[u8]> for MappedSlice {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `start` is inside the mapping, which `self` keeps alive.
-        let from = unsafe { self.mapping.map.as_ptr().add(self.start) };
-        // SAFETY: the range was checked when `self` was made and the file is sealed against
-        // shrinking, so every byte is mapped and initialised (fresh pages read as zero). Nobody
-        // writes to it meanwhile: claims admit either readers or one writer, and only committed
-        // pages are read.
-        unsafe { std::slice::from_raw_parts(from, self.len) }
+        let Mapping { map, start, .. } = &*self.mapping;
+        let from = map.as_ptr().wrapping_add(start + self.range.start);
+        // SAFETY: the range was checked when `self` was made, and `self` keeps the mapping alive, so every byte is mapped and
+        // initialised. Nobody writes to it meanwhile: claims admit either readers or one writer, and only committed pages are read.
+        unsafe { std::slice::from_raw_parts(from, self.range.len()) }
     }
 }

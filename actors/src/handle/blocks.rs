@@ -1,9 +1,8 @@
 //! Block operations on the handle: count, lease, pin and remove.
 
-use futures::future::try_join_all;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome, Tips};
 
-use super::{CacheHandle, Part};
+use super::CacheHandle;
 use crate::clock::Deadline;
 use crate::shard::{BlockLease, BlockPage, LeasedBlock, LentBlock, ShardMsg, ShardPort, Wanted};
 use crate::{Domain, RequestError};
@@ -24,18 +23,12 @@ impl CacheHandle {
             let is_here = self.contains(chain, deadline).await?;
             return Ok(is_here.into_iter().take_while(|is| *is).count());
         }
-        let parts = self.parts(chain);
-        let asks = parts.iter().map(|part| async {
-            let shard = self.shard(part.shard)?;
-            let permit = shard.gate.enter()?;
-            let watch = shard.clock.stopwatch();
-            let keys = keys(part, chain);
-            let held = shard.ask(&permit, keys, deadline, ShardMsg::Match).await?;
-            self.inner.seconds.match_prefix.record(watch.elapsed());
-            Ok::<_, RequestError>(held)
-        });
-        let held = try_join_all(asks).await?;
-        Ok(leading(&parts, &held, chain.len()))
+        let watch = self.block_shard().clock.stopwatch();
+        let held = self
+            .ask_blocks(keys(chain), deadline, ShardMsg::Match)
+            .await?;
+        self.inner.seconds.match_prefix.record(watch.elapsed());
+        Ok(held)
     }
 
     /// Each of these blocks, where it is here, in order.
@@ -109,20 +102,13 @@ impl CacheHandle {
         Ok(is_here)
     }
 
-    pub(super) async fn are_resident(
+    async fn are_resident(
         &self,
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
-        let parts = self.parts(addresses);
-        let asks = parts.iter().map(|part| async {
-            let shard = self.shard(part.shard)?;
-            let permit = shard.gate.enter()?;
-            let keys = keys(part, addresses);
-            shard.ask(&permit, keys, deadline, ShardMsg::Contains).await
-        });
-        let answers = try_join_all(asks).await?;
-        Ok(in_order(&parts, answers, false))
+        self.ask_blocks(keys(addresses), deadline, ShardMsg::Contains)
+            .await
     }
 
     /// As [`CacheHandle::get`], without copying blocks that lie in several extents. Unless `is_use`, the policy in memory does not
@@ -160,23 +146,16 @@ impl CacheHandle {
         is_use: bool,
         deadline: Deadline,
     ) -> Result<Vec<Option<BlockLease>>, RequestError> {
-        let parts = self.parts(addresses);
-        let asks = parts.iter().map(|part| async {
-            let shard = self.shard(part.shard)?;
-            let permit = shard.gate.enter()?;
-            let watch = shard.clock.stopwatch();
-            let wanted = Wanted {
-                arena: domain.arena,
-                keys: keys(part, addresses),
-                is_use,
-            };
-            let lent = shard.ask(&permit, wanted, deadline, ShardMsg::Get).await?;
-            self.inner.seconds.get.record(watch.elapsed());
-            let opened = lent.into_iter().map(|lent| open(shard, lent?));
-            Ok::<_, RequestError>(opened.collect())
-        });
-        let answers = try_join_all(asks).await?;
-        Ok(in_order(&parts, answers, None))
+        let shard = self.block_shard();
+        let watch = shard.clock.stopwatch();
+        let wanted = Wanted {
+            arena: domain.arena,
+            keys: keys(addresses),
+            is_use,
+        };
+        let lent = self.ask_blocks(wanted, deadline, ShardMsg::Get).await?;
+        self.inner.seconds.get.record(watch.elapsed());
+        Ok(lent.into_iter().map(|lent| open(shard, lent?)).collect())
     }
 
     /// Which of these blocks are here. Each that is stays for `ms` milliseconds, at most for as long as the node allows,
@@ -191,17 +170,8 @@ impl CacheHandle {
         ms: u32,
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
-        let parts = self.parts(addresses);
-        let asks = parts.iter().map(|part| async {
-            let shard = self.shard(part.shard)?;
-            let permit = shard.gate.enter()?;
-            let wanted = (domain.arena, keys(part, addresses), ms);
-            let held = shard
-                .ask(&permit, wanted, deadline, ShardMsg::Lease)
-                .await?;
-            Ok::<_, RequestError>(held)
-        });
-        let mut held = in_order(&parts, try_join_all(asks).await?, false);
+        let wanted = (domain.arena, keys(addresses), ms);
+        let mut held = self.ask_blocks(wanted, deadline, ShardMsg::Lease).await?;
         if self.has_other_tiers() {
             for (is_held, address) in held.iter_mut().zip(addresses) {
                 *is_held = *is_held || self.holds_outside(domain, &address.key, true);
@@ -291,21 +261,11 @@ impl CacheHandle {
         pin: Pin,
         deadline: Deadline,
     ) -> Result<Vec<PinOutcome>, RequestError> {
-        let parts = self.parts(addresses);
-        let asks = parts.iter().map(|part| async {
-            let shard = self.shard(part.shard)?;
-            let permit = shard.gate.enter()?;
-            let keys = keys(part, addresses);
-            let outcomes = shard
-                .ask(&permit, (keys, pin), deadline, ShardMsg::Pin)
-                .await?;
-            Ok::<_, RequestError>(outcomes)
-        });
-        let answers = try_join_all(asks).await?;
-        Ok(in_order(&parts, answers, PinOutcome::Absent))
+        self.ask_blocks((keys(addresses), pin), deadline, ShardMsg::Pin)
+            .await
     }
 
-    /// Says that a chain is expected to be used in about so many milliseconds. A hint: of each run the last block that is here is
+    /// Says that a chain is expected to be used in about so many milliseconds. A hint: its last block that is here is
     /// remembered, and what leads to it stays with it.
     ///
     /// # Errors
@@ -317,16 +277,8 @@ impl CacheHandle {
         ms: u64,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let parts = self.parts(addresses);
-        let asks = parts.iter().map(|part| async {
-            let shard = self.shard(part.shard)?;
-            let permit = shard.gate.enter()?;
-            let keys = keys(part, addresses);
-            shard
-                .ask(&permit, (keys, ms), deadline, ShardMsg::Expect)
-                .await
-        });
-        try_join_all(asks).await.map(drop)
+        self.ask_blocks((keys(addresses), ms), deadline, ShardMsg::Expect)
+            .await
     }
 
     /// Drops blocks, whatever their pins, from every tier. Gives how many there were.
@@ -352,13 +304,11 @@ impl CacheHandle {
         keys: &[BlockKey],
         deadline: Deadline,
     ) -> Result<Vec<BlockKey>, RequestError> {
-        // A key alone does not say which shard holds its block.
-        let asks = self.inner.shards.iter().map(|shard| async move {
-            let permit = shard.gate.order()?;
-            let evicted = shard.ask(&permit, keys.to_vec(), deadline, ShardMsg::EvictChosen);
-            evicted.await
-        });
-        Ok(try_join_all(asks).await?.concat())
+        let shard = self.block_shard();
+        let permit = shard.gate.order()?;
+        shard
+            .ask(&permit, keys.to_vec(), deadline, ShardMsg::EvictChosen)
+            .await
     }
 
     /// As [`CacheHandle::remove`], for a caller that does not know their domains.
@@ -375,62 +325,24 @@ impl CacheHandle {
         }
         // A block that was removed must not look evicted to its successors.
         *self.inner.tips.lock() = Tips::default();
-        let parts = self.parts(addresses);
-        let asks = parts.iter().map(|part| async {
-            let shard = self.shard(part.shard)?;
-            let permit = shard.gate.enter()?;
-            let keys = keys(part, addresses);
-            let removed = shard.ask(&permit, keys, deadline, ShardMsg::Remove).await?;
-            Ok::<_, RequestError>(removed)
-        });
-        let removed = try_join_all(asks).await?;
+        let removed = self
+            .ask_blocks(keys(addresses), deadline, ShardMsg::Remove)
+            .await?;
         if let Some(disk) = self.disk() {
-            let keys = addresses.iter().map(|address| address.key).collect();
-            disk.erase(keys, deadline).await?;
+            disk.erase(keys(addresses), deadline).await?;
         }
-        let removed = removed
-            .into_iter()
-            .map(|count| usize::try_from(count).unwrap_or(0));
-        Ok(removed.sum())
+        Ok(usize::try_from(removed).unwrap_or(0))
     }
 }
 
-/// The keys of one part, in order.
-fn keys(part: &Part, addresses: &[BlockAddress]) -> Vec<BlockKey> {
-    let places = part.places.iter();
-    places
-        .filter_map(|place| addresses.get(*place))
-        .map(|address| address.key)
-        .collect()
-}
-
-/// The shards' answers in the order of the request.
-fn in_order<T: Clone>(parts: &[Part], answers: Vec<Vec<T>>, absent: T) -> Vec<T> {
-    let mut ordered = vec![absent; parts.iter().map(|part| part.places.len()).sum()];
-    for (part, answer) in parts.iter().zip(answers) {
-        for (place, item) in part.places.iter().zip(answer) {
-            if let Some(to) = ordered.get_mut(*place) {
-                *to = item;
-            }
-        }
-    }
-    ordered
+fn keys(addresses: &[BlockAddress]) -> Vec<BlockKey> {
+    addresses.iter().map(|address| address.key).collect()
 }
 
 /// Each block in one piece.
 fn whole(leases: Vec<Option<BlockLease>>) -> Vec<Option<LeasedBlock>> {
     let leases = leases.into_iter();
     leases.map(|lease| lease.map(LeasedBlock::from)).collect()
-}
-
-/// Where the chain breaks first: each shard says how many of its own pieces' leading blocks it
-/// holds, so the first block that a shard lacks is at the place after those.
-fn leading(parts: &[Part], held: &[usize], chain: usize) -> usize {
-    let breaks = parts
-        .iter()
-        .zip(held)
-        .map(|(part, held)| part.places.get(*held));
-    breaks.flatten().copied().min().unwrap_or(chain)
 }
 
 /// A lent block as its reader sees it; a device that fails makes it a miss.
@@ -440,32 +352,6 @@ fn open(shard: &ShardPort, lent: LentBlock) -> Option<BlockLease> {
         Err(error) => {
             shard.tier_failed("failed to read a block", &error);
             None
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn the_chain_breaks_where_one_shard_first_lacks_a_block(
-            // For each block its shard, and whether it is there.
-            blocks in prop::collection::vec((0_usize..4, prop::bool::weighted(0.9)), 0..80),
-        ) {
-            let mut parts: Vec<Part> = (0..4).map(|shard| Part { shard, places: vec![] }).collect();
-            for (place, (shard, _)) in blocks.iter().enumerate() {
-                parts[*shard].places.push(place);
-            }
-            let held: Vec<usize> = parts
-                .iter()
-                .map(|part| part.places.iter().take_while(|place| blocks[**place].1).count())
-                .collect();
-            let naive = blocks.iter().take_while(|(_, there)| *there).count();
-            prop_assert_eq!(leading(&parts, &held, blocks.len()), naive);
         }
     }
 }

@@ -3,15 +3,14 @@
 //! These commands are admitted even when clients hold all permits, and they survive shard restarts. They do not survive the
 //! process: the next one starts from the settings.
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use ultrakv_cache::{Budget, Fit, PolicyKind};
 
 use super::CacheHandle;
-use super::oversize::Loans;
 use crate::RequestError;
 use crate::clock::Deadline;
-use crate::plan::{BLOCK_BYTES_MAX, GROWTH_MAX};
+use crate::plan::{BLOCK_BYTES_MAX, GROWTH_MAX, budgets};
 use crate::shard::ShardMsg;
 
 /// The whole node's limits, and how they are cut over its shards.
@@ -22,7 +21,7 @@ pub(crate) struct NodeLimits {
     page_bytes: u32,
     bytes_at_start: u64,
     /// Locked while a change is under way, so that two of them do not mix.
-    pub(super) loans: tokio::sync::Mutex<Loans>,
+    changing: tokio::sync::Mutex<()>,
 }
 
 impl NodeLimits {
@@ -32,7 +31,7 @@ impl NodeLimits {
             weights,
             page_bytes,
             bytes_at_start: budget.bytes_max,
-            loans: tokio::sync::Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
         }
     }
 }
@@ -122,23 +121,16 @@ impl CacheHandle {
         self.budget().bytes_max
     }
 
-    /// The largest block that is stored whatever the number of shards.
+    /// The largest block that every API stores.
     #[must_use]
     pub fn block_bytes_max(&self) -> u64 {
         BLOCK_BYTES_MAX.min(self.bytes_max() / 4)
     }
 
-    /// The smallest budget in bytes of any shard, without loans for oversize blocks.
+    /// The budget of the shard that holds the blocks, which is the node's.
     #[must_use]
     pub fn shard_bytes_min(&self) -> u64 {
-        let weights = self
-            .inner
-            .limits
-            .weights
-            .iter()
-            .map(|weight| u64::from(*weight));
-        let lightest = weights.clone().filter(|weight| *weight > 0).min();
-        (self.bytes_max() / weights.sum::<u64>().max(1)).saturating_mul(lightest.unwrap_or(1))
+        self.bytes_max()
     }
 
     /// The node's budget in tokens; none when bytes alone bind.
@@ -158,22 +150,9 @@ impl CacheHandle {
         deadline: Deadline,
     ) -> Result<bool, BudgetError> {
         let limits = &self.inner.limits;
-        let mut loans = limits.loans.lock().await;
+        let _changing = limits.changing.lock().await;
         limits.check(&budget)?;
-        let fitted = loans.fitted(&budget);
-        self.distribute(budget, fitted, &mut loans, deadline).await
-    }
-
-    /// Cuts a budget with these loans over the shards, and makes both the current ones unless pins or kept entries are in the way.
-    pub(super) async fn distribute(
-        &self,
-        budget: Budget,
-        loans: Loans,
-        current: &mut Loans,
-        deadline: Deadline,
-    ) -> Result<bool, BudgetError> {
-        let limits = &self.inner.limits;
-        let parts = loans.budgets(&budget, &limits.weights, limits.page_bytes);
+        let parts = budgets(&budget, &limits.weights, limits.page_bytes);
         let shards = || self.inner.shards.iter();
         // Asked of all before any of them lets a block go.
         let asks = shards().zip(&parts).map(|(shard, part)| async move {
@@ -188,17 +167,14 @@ impl CacheHandle {
         try_join_all(asks).await?;
 
         *limits.budget.lock() = budget;
-        *current = loans;
         for (shard, part) in shards().zip(parts) {
             shard.order(|orders| orders.budget = part);
         }
-        let asks = shards().map(|shard| async move {
-            let permit = shard.gate.order()?;
-            shard.ask(&permit, (), deadline, ShardMsg::Resize).await
-        });
         let mut is_done = true;
-        for fit in join_all(asks).await {
-            match fit {
+        // The block shard last, since it gets what the others leave.
+        for shard in shards().rev() {
+            let permit = shard.gate.order()?;
+            match shard.ask(&permit, (), deadline, ShardMsg::Resize).await {
                 Ok(fit) => is_done &= fit == Fit::Whole,
                 // The next life begins with the new limits.
                 Err(RequestError::Stopped) => {}
@@ -225,7 +201,7 @@ impl CacheHandle {
         policy: PolicyKind,
         deadline: Deadline,
     ) -> Result<u64, RequestError> {
-        let _changing = self.inner.limits.loans.lock().await;
+        let _changing = self.inner.limits.changing.lock().await;
         let shards = || self.inner.shards.iter();
         shards().for_each(|shard| shard.order(|orders| orders.policy = policy));
         let asks = shards().map(|shard| async move {

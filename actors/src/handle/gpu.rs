@@ -137,11 +137,8 @@ impl CacheHandle {
         let rest = left.checked_sub(header.payload_bytes.next_multiple_of(PAGE_BYTES));
         *left = rest.unwrap_or(0);
         rest?;
-        let host = self.shard(self.inner.placement.run(&address.run)).ok()?;
-        let permit = host.gate.enter().ok()?;
-        let listed = host.ask(&permit, key, deadline, ShardMsg::Describe).await;
-        let listed = listed.ok()??;
-        drop(permit);
+        let listed = self.ask_blocks(key, deadline, ShardMsg::Describe).await;
+        let (listed, _) = listed.ok()??;
         // A copy from the GPU to an engine cannot be verified, so its source is.
         if !shard.verify(&key, &header, &lease.extents).await {
             return None;

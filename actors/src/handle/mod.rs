@@ -5,11 +5,11 @@
 
 mod blocks;
 mod budget;
+mod capacity;
 mod disk;
 mod gate;
 mod gpu;
 mod guests;
-mod oversize;
 mod policy;
 mod put;
 mod quotas;
@@ -19,10 +19,10 @@ mod writer;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use metrics::{Histogram, histogram};
 use parking_lot::Mutex;
-use ultrakv_cache::{ArenaId, BlockAddress, Tips};
+use ultrakv_cache::{ArenaId, Tips};
 
 pub use budget::BudgetError;
 pub(crate) use budget::NodeLimits;
@@ -39,7 +39,7 @@ use crate::gpu::GpuTier;
 use crate::guest::GuestFactory;
 use crate::placement::Placement;
 use crate::prefetch::PrefetchHandle;
-use crate::shard::{ArenaPurge, Arenas, ShardMsg, ShardPort, ShardReport};
+use crate::shard::{ArenaPurge, Arenas, Ask, BLOCK_SHARD, ShardMsg, ShardPort, ShardReport};
 use crate::telemetry;
 
 /// The cache of this node.
@@ -59,8 +59,8 @@ struct Inner {
     disk: Option<DiskTier>,
     gpus: Arc<GpuTier>,
     seconds: Seconds,
-    /// The chains that are being written, by shard.
-    tips: Mutex<Tips<usize>>,
+    /// The chains that are being written block by block.
+    tips: Mutex<Tips<()>>,
 }
 
 /// Time from call to answer, by operation.
@@ -68,13 +68,6 @@ struct Seconds {
     match_prefix: Histogram,
     get: Histogram,
     put: Histogram,
-}
-
-/// The part of a request that goes to one shard.
-struct Part {
-    shard: usize,
-    /// Places in the request, in order.
-    places: Vec<usize>,
 }
 
 impl CacheHandle {
@@ -189,37 +182,35 @@ impl CacheHandle {
     /// # Errors
     /// When a shard did not answer.
     pub async fn stats(&self, deadline: Deadline) -> Result<Vec<ShardReport>, RequestError> {
-        let reports = self.inner.shards.iter().map(|shard| async move {
+        let mut reports = Vec::with_capacity(self.shards());
+        // The block shard last, since its budget is what the others leave.
+        for shard in self.inner.shards.iter().rev() {
             let permit = shard.gate.order()?;
-            shard.ask(&permit, (), deadline, ShardMsg::Stats).await
-        });
-        try_join_all(reports).await
+            reports.push(shard.ask(&permit, (), deadline, ShardMsg::Stats).await?);
+        }
+        reports.reverse();
+        Ok(reports)
     }
 
-    /// Cuts a request over the shards that its runs live in.
-    fn parts(&self, addresses: &[BlockAddress]) -> Vec<Part> {
-        let mut parts: Vec<Part> = Vec::new();
-        // Neighbours mostly share a run, whose shard is then known.
-        let mut last = None;
-        for (place, address) in addresses.iter().enumerate() {
-            let shard = match last {
-                Some((run, shard)) if run == address.run => shard,
-                _ => self.inner.placement.run(&address.run),
-            };
-            last = Some((address.run, shard));
-            match parts.iter_mut().find(|part| part.shard == shard) {
-                Some(part) => part.places.push(place),
-                None => parts.push(Part {
-                    shard,
-                    places: vec![place],
-                }),
-            }
-        }
-        parts
+    /// The shard that holds the blocks.
+    fn block_shard(&self) -> &Arc<ShardPort> {
+        let shard = self.inner.shards.get(BLOCK_SHARD);
+        shard.unwrap_or_else(|| unreachable!("a node without a device does not start"))
+    }
+
+    /// Sends a client's request to the block shard.
+    async fn ask_blocks<Q, A>(
+        &self,
+        question: Q,
+        deadline: Deadline,
+        message: impl FnOnce(Ask<Q, A>) -> ShardMsg,
+    ) -> Result<A, RequestError> {
+        let shard = self.block_shard();
+        let permit = shard.gate.enter()?;
+        shard.ask(&permit, question, deadline, message).await
     }
 
     pub(crate) fn shard(&self, index: usize) -> Result<&Arc<ShardPort>, RequestError> {
-        // Placement names shards that exist; an error is kinder than a panic if it ever does not.
         self.inner.shards.get(index).ok_or(RequestError::Stopped)
     }
 }

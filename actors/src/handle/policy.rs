@@ -16,7 +16,7 @@ pub const NEXT_MAX: usize = 256;
 impl CacheHandle {
     /// How a block stands in the order of eviction, and which shard holds it; none where no shard of this node does.
     ///
-    /// A key alone does not say where its run is, so every shard is asked. The look is no use of the block.
+    /// It counts as no use of the block.
     ///
     /// # Errors
     /// When a shard is busy, did not answer in time, or stopped.
@@ -25,13 +25,10 @@ impl CacheHandle {
         key: BlockKey,
         deadline: Deadline,
     ) -> Result<Option<(usize, Standing)>, RequestError> {
-        let looks = self.inner.shards.iter().map(|shard| async move {
-            let permit = shard.gate.order()?;
-            let found = shard.ask(&permit, key, deadline, ShardMsg::Explain).await?;
-            Ok::<_, RequestError>(found.map(|standing| (shard.index, standing)))
-        });
-        let found = try_join_all(looks).await?;
-        Ok(found.into_iter().flatten().next())
+        let shard = self.block_shard();
+        let permit = shard.gate.order()?;
+        let found = shard.ask(&permit, key, deadline, ShardMsg::Explain).await?;
+        Ok(found.map(|standing| (shard.index, standing)))
     }
 
     /// How blocks lie in the pages of every shard, in order, and what sequences share there.

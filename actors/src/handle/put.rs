@@ -17,9 +17,6 @@ use crate::{Domain, RequestError};
 /// The most that one block counts against its shard's gate, so that the largest does not shut out all other writers.
 const GATE_BYTES_MAX: u64 = 64 << 20;
 
-/// How far back a continued chain is searched for ancestors: 64 runs or more.
-const ANCESTORS_LOOKED_AT: usize = 1_024;
-
 /// A block to store.
 #[derive(Clone, Debug)]
 pub struct BlockPut {
@@ -27,8 +24,7 @@ pub struct BlockPut {
     pub address: BlockAddress,
     /// The block before it in its chain; none for the first.
     pub parent: Option<BlockKey>,
-    /// Blocks before it in its chain, as far as its writer knows; 0 when it does not. Runs of a chain lie in different shards, so
-    /// the shard of a run's first block mostly lacks the parent that could tell.
+    /// Blocks before it in its chain, as far as its writer knows; 0 when it does not. A node that lacks the parent cannot tell.
     pub depth: u32,
     /// What the payload is; made by [`BlockHeader::seal`].
     pub header: BlockHeader,
@@ -138,70 +134,121 @@ impl CacheHandle {
         condition: Condition,
         deadline: Deadline,
     ) -> Result<Admission, PutError> {
-        let shard = self.shard(self.inner.placement.run(&put.address.run))?;
+        let tip = self.inner.tips.lock().take(put.parent);
+        let condition = match tip.ancestor(&()) {
+            Some(ancestor) if condition == Condition::None => self.after(ancestor, put),
+            _ => condition,
+        };
+        let reserved = self.reserve_blocks(domain, std::slice::from_ref(put), condition, deadline);
+        let link = Link {
+            cache: self.clone(),
+            tip,
+            key: put.address.key,
+        };
+        match reserved.await.map(|mut run| run.pop()) {
+            Ok(Some(Admission::Pages(mut writer))) => {
+                // A block that expires must not look evicted to its successors.
+                writer.link = put.ttl_ms.is_none().then_some(link);
+                Ok(Admission::Pages(writer))
+            }
+            Ok(Some(Admission::Settled(stored))) => {
+                link.settle(stored == Stored::Known);
+                Ok(Admission::Settled(stored))
+            }
+            Ok(None) => unreachable!("a run has an outcome for its first block"),
+            Err(error) => {
+                // The writer may try again.
+                if let Some(parent) = put.parent {
+                    self.inner.tips.lock().insert(parent, link.tip);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// The condition for a block that is of no use without this ancestor. With a disk tier, an evicted ancestor leaves no gap.
+    fn after(&self, ancestor: BlockKey, put: &BlockPut) -> Condition {
+        match put.pin == Pin::None && self.disk().is_none() {
+            true => Condition::After(ancestor),
+            false => Condition::None,
+        }
+    }
+
+    /// Reserves pages for consecutive blocks of a chain at once, for [`BlockWriter::commit_run`]. Returns the outcomes of the
+    /// leading ones, at least of the first: ask again for the rest, unless the last was not admitted. With `needs_parent`, a full
+    /// cache takes none if the first one's parent has been evicted.
+    ///
+    /// # Errors
+    /// When the first block was refused, or when no answer came.
+    pub async fn reserve_run(
+        &self,
+        domain: &Domain,
+        run: &[BlockPut],
+        needs_parent: bool,
+        deadline: Deadline,
+    ) -> Result<Vec<Admission>, PutError> {
+        let Some(first) = run.first() else {
+            return Ok(Vec::new());
+        };
+        let parent = first.parent.filter(|_| needs_parent);
+        let condition = parent.map_or(Condition::None, |parent| self.after(parent, first));
+        self.reserve_blocks(domain, run, condition, deadline).await
+    }
+
+    async fn reserve_blocks(
+        &self,
+        domain: &Domain,
+        run: &[BlockPut],
+        condition: Condition,
+        deadline: Deadline,
+    ) -> Result<Vec<Admission>, PutError> {
+        let shard = self.block_shard();
         let watch = shard.clock.stopwatch();
+        let bytes = run.iter().map(|put| put.header.payload_bytes);
         let permit = shard
             .gate
-            .enter_with(put.header.payload_bytes.min(GATE_BYTES_MAX))?;
-        let loan = self.borrow_for(shard, domain.arena, put, deadline).await?;
-        let tip = self.inner.tips.lock().take(put.parent);
-        let ancestor = tip.ancestor(&shard.index);
-        let block = ReserveBlock {
+            .enter_with(bytes.fold(0, u64::saturating_add).min(GATE_BYTES_MAX))?;
+        let leeway = self.inner.coder.leeway(domain.encoding());
+        let blocks = run.iter().map(|put| ReserveBlock {
             key: put.address.key,
             run: put.address.run,
-            parent: ancestor.or(put.parent),
+            parent: put.parent,
             depth: put.depth,
             arena: domain.arena,
             header: put.header,
             retain: Retain {
                 pin: put.pin,
                 ttl_ms: put.ttl_ms,
-                leeway: self.inner.coder.leeway(domain.encoding()),
+                leeway,
             },
             // The guard ends it, whatever happens here.
             term: Term::Held,
-        };
-        // With a disk tier, an evicted ancestor leaves no gap. A block from another tier keeps its own condition.
-        let ancestor = ancestor.filter(|_| {
-            put.pin == Pin::None && self.disk().is_none() && condition == Condition::None
         });
-        let condition = ancestor.map_or(condition, Condition::After);
-        let reserved = shard.reserve(&permit, (block, condition), deadline).await?;
-        let link = Link {
-            cache: self.clone(),
-            tip,
-            key: put.address.key,
-            shard: shard.index,
-        };
-        match reserved {
+        let blocks: Vec<ReserveBlock> = blocks.collect();
+        let reserved = shard
+            .reserve(&permit, (&blocks, condition), deadline)
+            .await?;
+        let conditions = std::iter::once(condition).chain(std::iter::repeat(Condition::None));
+        let admissions = reserved.into_iter().zip(run).zip(conditions);
+        let admissions = admissions.map(|((reserved, put), condition)| match reserved {
             Reserved::Pages(reservation) => {
-                let mut writer = BlockWriter::new(Arc::clone(shard), reservation, permit, put);
-                writer.timer = Some((watch, self.inner.seconds.put.clone()));
-                (writer.loan, writer.condition) = (loan, condition);
-                // A block that expires must not look evicted to its successors.
-                writer.link = put.ttl_ms.is_none().then_some(link);
+                let mut writer =
+                    BlockWriter::new(Arc::clone(shard), reservation, permit.clone(), put);
+                writer.timer = Some((watch.clone(), self.inner.seconds.put.clone()));
+                writer.condition = condition;
                 Ok(Admission::Pages(Box::new(writer)))
             }
-            Reserved::Known => {
-                link.settle(true);
-                Ok(Admission::Settled(Stored::Known))
-            }
+            Reserved::Known => Ok(Admission::Settled(Stored::Known)),
             Reserved::NotAdmitted => {
-                link.settle(false);
                 shard.not_admitted.increment();
                 Ok(Admission::Settled(Stored::NotAdmitted))
             }
-            Reserved::Refused(why) => {
-                // The writer may try again.
-                if let Some(parent) = put.parent {
-                    self.inner.tips.lock().insert(parent, link.tip);
-                }
-                Err(why.into())
-            }
-        }
+            Reserved::Refused(why) => Err(why.into()),
+        });
+        admissions.collect()
     }
 
-    /// Prepares for the block after `prefix`, so that it and its successors are linked to the blocks of the prefix that are here.
+    /// Prepares for storing the block after `prefix` by itself: a full cache then declines it if the prefix is evicted meanwhile.
     ///
     /// # Errors
     /// When no answer came.
@@ -210,17 +257,13 @@ impl CacheHandle {
         prefix: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let Some(last) = prefix.last() else {
-            return Ok(());
-        };
-        let (_, near) = prefix.split_at(prefix.len().saturating_sub(ANCESTORS_LOOKED_AT));
-        let mut tip = Tip::default();
-        for (address, is_here) in near.iter().zip(self.contains(near, deadline).await?) {
-            if is_here {
-                tip.push(address.key, Some(self.inner.placement.run(&address.run)));
-            }
+        if let Some(last) = prefix.last()
+            && self.contains(&[*last], deadline).await? == [true]
+        {
+            let mut tip = Tip::default();
+            tip.push(last.key, Some(()));
+            self.inner.tips.lock().insert(last.key, tip);
         }
-        self.inner.tips.lock().insert(last.key, tip);
         Ok(())
     }
 }
@@ -229,14 +272,13 @@ impl CacheHandle {
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     cache: CacheHandle,
-    tip: Tip<usize>,
+    tip: Tip<()>,
     key: BlockKey,
-    shard: usize,
 }
 
 impl Link {
     pub(super) fn settle(mut self, is_stored: bool) {
-        self.tip.push(self.key, is_stored.then_some(self.shard));
+        self.tip.push(self.key, is_stored.then_some(()));
         self.cache.inner.tips.lock().insert(self.key, self.tip);
     }
 }

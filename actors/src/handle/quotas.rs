@@ -11,17 +11,9 @@ use crate::clock::Deadline;
 use crate::shard::ShardMsg;
 
 impl CacheHandle {
-    /// What each domain may use of this node from now on; who is not named may use everything. Each shard holds its part of a quota,
-    /// since a domain's runs are spread over all of them.
+    /// What each domain may use of this node from now on; who is not named may use everything.
     pub fn set_quotas(&self, quotas: &[(DomainPlace, Quota)]) {
-        let shards = u64::try_from(self.shards()).unwrap_or(u64::MAX).max(1);
-        let part = |quota: &Quota| Quota {
-            bytes_max: quota.bytes_max / shards,
-            tokens_max: quota.tokens_max.map(|tokens_max| tokens_max / shards),
-            ..*quota
-        };
-        let quotas = quotas.iter().map(|(place, quota)| (*place, part(quota)));
-        self.inner.arenas.set_quotas(quotas.collect());
+        self.inner.arenas.set_quotas(quotas.to_vec());
     }
 
     /// What these domains use of this node, in order. An order: operators look when clients fill the gate.

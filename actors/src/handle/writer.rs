@@ -1,7 +1,7 @@
 //! Fills a block's reserved pages piece by piece, and commits them.
 //!
-//! Each piece is hashed in the pages, right after it was written. The checksum therefore covers what is stored even if the
-//! source changes meanwhile, and costs no second pass over memory.
+//! Each piece is hashed while it is copied, or in the pages right afterwards. The checksum therefore covers what is stored even if
+//! the source changes meanwhile, and costs no second pass over memory.
 
 use std::sync::Arc;
 
@@ -9,9 +9,9 @@ use metrics::Histogram;
 use ultrakv_cache::{Checksum, PutRefusal};
 
 use super::gate::Permit;
-use super::oversize::LoanInUse;
 use super::put::Link;
 use super::{BlockPut, PutError, Stored};
+use crate::RequestError;
 use crate::clock::{Deadline, Stopwatch};
 use crate::device::TierError;
 use crate::shard::{Committed, Condition, Reservation, ShardPort};
@@ -26,7 +26,6 @@ pub struct BlockWriter {
     written_bytes: u64,
     payload_bytes: u64,
     pub(super) timer: Option<(Stopwatch, Histogram)>,
-    pub(super) loan: Option<LoanInUse>,
     pub(super) link: Option<Link>,
     pub(super) condition: Condition,
 }
@@ -46,7 +45,6 @@ impl BlockWriter {
             written_bytes: 0,
             payload_bytes: put.header.payload_bytes,
             timer: None,
-            loan: None,
             link: None,
             condition: Condition::None,
         }
@@ -60,11 +58,25 @@ impl BlockWriter {
         &mut self,
         mut fill: impl FnMut(&mut [u8]) -> usize,
     ) -> Result<(), TierError> {
+        self.copy_with(|pages, checksum| {
+            let written = fill(pages).min(pages.len());
+            checksum.update(pages.split_at(written).0);
+            written
+        })
+    }
+
+    /// As [`Self::write_with`], for a `fill` that adds what it writes to the block's checksum, as [`Checksum::copy`] does.
+    ///
+    /// # Errors
+    /// As [`Self::write_with`].
+    pub fn copy_with(
+        &mut self,
+        mut fill: impl FnMut(&mut [u8], &mut Checksum) -> usize,
+    ) -> Result<(), TierError> {
         let position = self.written_bytes;
         let left = usize::try_from(self.payload_bytes - position).unwrap_or(usize::MAX);
         let mut fill_and_hash = |pages: &mut [u8]| {
-            let written = fill(pages).min(pages.len());
-            self.checksum.update(pages.split_at(written).0);
+            let written = fill(pages, &mut self.checksum).min(pages.len());
             self.written_bytes += u64::try_from(written).unwrap_or(0);
             written
         };
@@ -96,30 +108,55 @@ impl BlockWriter {
     /// # Errors
     /// When bytes are missing, when the shard refuses, or when no answer came.
     pub async fn commit(self, deadline: Deadline) -> Result<Stored, PutError> {
-        if self.written_bytes != self.payload_bytes {
+        let mut outcomes = Self::commit_run(vec![self], deadline).await?;
+        outcomes
+            .pop()
+            .ok_or(RequestError::Stopped)?
+            .map_err(Into::into)
+    }
+
+    /// Makes blocks that were reserved together visible, in order and in one step of the shard. Returns the outcome of each.
+    ///
+    /// # Errors
+    /// When bytes are missing, or when no answer came.
+    ///
+    /// # Panics
+    /// When the shard has restarted between their reservations.
+    pub async fn commit_run(
+        mut run: Vec<Self>,
+        deadline: Deadline,
+    ) -> Result<Vec<Result<Stored, PutRefusal>>, PutError> {
+        if run.iter().any(|it| it.written_bytes != it.payload_bytes) {
             return Err(PutRefusal::Malformed.into());
         }
-        let life = self.reservation.life();
-        let answer =
-            self.reservation
-                .commit(self.checksum.finish(), self.condition, self.permit)?;
-        if let Some(link) = self.link.clone() {
+        let count = run.len();
+        let Some(last) = run.last_mut() else {
+            return Ok(Vec::new());
+        };
+        let (shard, life) = (Arc::clone(&last.shard), last.reservation.life());
+        let (permit, timer, link) = (last.permit.clone(), last.timer.take(), last.link.take());
+        let run = run
+            .into_iter()
+            .map(|it| (it.reservation, it.checksum.finish(), it.condition));
+        let answer = Reservation::commit(&life, run, permit)?;
+        if let Some(link) = link.clone() {
             link.settle(true);
         }
-        let committed = self.shard.answer(&life, answer, deadline).await?;
-        if let Some((watch, seconds)) = self.timer {
-            seconds.record(watch.elapsed());
+        let committed = shard.answer(&life, answer, deadline).await?;
+        if let Some((watch, seconds)) = timer {
+            seconds.record_many(watch.elapsed(), count);
         }
-        if let (Some(link), Committed::Refused(_)) = (self.link, &committed) {
+        if let (Some(link), Some(Committed::Refused(_))) = (link, committed.last()) {
             link.settle(false);
         }
-        match committed {
+        let outcomes = committed.into_iter().map(|committed| match committed {
             Committed::Stored => Ok(Stored::Copies(1)),
             Committed::Known => Ok(Stored::Known),
             // Its domain was purged, or its condition ended, while it was written.
             Committed::Refused(PutRefusal::Gone) => Ok(Stored::NotAdmitted),
-            Committed::Refused(why) => Err(why.into()),
-        }
+            Committed::Refused(why) => Err(why),
+        });
+        Ok(outcomes.collect())
     }
 
     /// Copies a whole payload, and commits it if it has the checksum of its header.
@@ -130,9 +167,9 @@ impl BlockWriter {
     ) -> Result<Stored, PutError> {
         let mut rest = &*put.payload;
         while !rest.is_empty() {
-            let copied = self.write_with(|pages| {
+            let copied = self.copy_with(|pages, checksum| {
                 let piece = rest.split_off(..pages.len()).unwrap_or_default();
-                pages.copy_from_slice(piece);
+                checksum.copy(piece, pages);
                 piece.len()
             });
             if copied.is_err() {

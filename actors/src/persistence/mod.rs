@@ -345,25 +345,37 @@ impl Disk {
         let (records, next) = self
             .run(deadline, move |store| store.list(from, blocks_max))
             .await?;
-        let domains = self.inner.domains.load();
-        let listed = records.into_iter().filter_map(|record| {
-            Some(Listed {
-                key: record.key,
-                slot: record.slot,
-                run: record.run,
-                parent: record.parent,
-                depth: record.depth,
-                arena: *domains.iter().find(|(_, tag)| **tag == record.domain)?.0,
-                pin: Pin::None,
-                ttl_ms: self.ttl_ms(record.expires_unix_ms),
-                payload_bytes: record.header.payload_bytes,
-                codec: record.header.codec,
-            })
-        });
+        let listed = records.iter().filter_map(|record| self.listed(record));
         Ok(BlockPage {
             life: self.life()?,
             blocks: listed.collect(),
             next,
+        })
+    }
+
+    /// One block as it is listed, if it is here.
+    pub(crate) async fn describe(
+        &self,
+        key: BlockKey,
+        deadline: Deadline,
+    ) -> Result<Option<Listed>, RequestError> {
+        let record = self.run(deadline, move |store| store.describe(&key));
+        Ok(record.await?.and_then(|record| self.listed(&record)))
+    }
+
+    fn listed(&self, record: &Record) -> Option<Listed> {
+        let domains = self.inner.domains.load();
+        Some(Listed {
+            key: record.key,
+            slot: record.slot,
+            run: record.run,
+            parent: record.parent,
+            depth: record.depth,
+            arena: *domains.iter().find(|(_, tag)| **tag == record.domain)?.0,
+            pin: Pin::None,
+            ttl_ms: self.ttl_ms(record.expires_unix_ms),
+            payload_bytes: record.header.payload_bytes,
+            codec: record.header.codec,
         })
     }
 

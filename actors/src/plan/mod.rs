@@ -6,27 +6,22 @@ mod split;
 use std::sync::Arc;
 
 use ultrakv_cache::prefetch::PrefetchConfig;
-use ultrakv_cache::{Budget, PolicyKind, Setup, ShardConfig};
+use ultrakv_cache::{BLOCKS_MAX, Budget, PolicyKind, ShardConfig};
 use ultrakv_config::{CacheSettings, Devices};
 
 use crate::clock::Clock;
 use crate::device::{Device, HostDevice};
+use crate::shard::BLOCK_SHARD;
 use crate::supervise::RestartLimit;
 use crate::{BlockWatcher, Entropy};
 
 pub use split::split;
 
-/// Below this a shard holds too few blocks to be worth one; `auto` makes fewer shards instead.
+/// `auto` makes one shard for at least so many bytes of the budget.
 pub const SHARD_BYTES_MIN: u64 = 64 << 20;
-
-/// Four runs: with fewer blocks than this a shard hardly holds a prefix, so `auto` makes fewer shards of more blocks.
-const SHARD_BLOCKS_MIN: u64 = 64;
 
 /// The share of the budget that hard pins may take: half, so that a shard can always serve.
 const PIN_SHARE_DIVISOR: u64 = 2;
-
-/// Blocks that a shard's tables may describe: 16 Mi, at most 2 GiB of them.
-const BLOCKS_MAX: u64 = 1 << 24;
 
 /// Budget for each block that the tables may describe, where pages are smaller: the tables lie outside the budget.
 const BLOCK_SHARE_BYTES_MIN: u32 = 4 << 10;
@@ -34,7 +29,7 @@ const BLOCK_SHARE_BYTES_MIN: u32 = 4 << 10;
 /// The longest lease by time when nobody says otherwise: a minute.
 const LEASE_MS_MAX: u32 = 60_000;
 
-/// The free bytes of a shard at which demotion starts, and the most of its budget that they may be.
+/// The free bytes for each shard at which demotion starts, and the most of the budget that they may be.
 const DEMOTION_BYTES: u64 = 64 << 20;
 const DEMOTION_PER_MILLE_MAX: u64 = 60;
 
@@ -61,6 +56,16 @@ impl Default for GateLimits {
         Self {
             requests_in_flight_max: 1024,
             payload_in_flight_bytes_max: 256 << 20,
+        }
+    }
+}
+
+impl GateLimits {
+    fn times(self, shards: usize) -> Self {
+        let wide = u64::try_from(shards).unwrap_or(u64::MAX);
+        Self {
+            requests_in_flight_max: self.requests_in_flight_max.saturating_mul(shards),
+            payload_in_flight_bytes_max: self.payload_in_flight_bytes_max.saturating_mul(wide),
         }
     }
 }
@@ -107,7 +112,7 @@ impl PrefetchPlan {
 /// One device that a shard lives on.
 #[derive(Clone, Debug)]
 pub struct DevicePlan {
-    /// Its share of the budget and of the runs, against the other devices' weights.
+    /// Its share of the entries, against the other devices' weights.
     pub weight: u32,
     /// What gives it memory.
     pub device: Arc<dyn Device>,
@@ -116,15 +121,15 @@ pub struct DevicePlan {
 /// Everything a node's cache is told.
 #[derive(Clone, Debug)]
 pub struct NodePlan {
-    /// The whole node's limits; cut over the devices by weight, to the last byte.
+    /// The whole node's limits.
     pub budget: Budget,
     /// Bytes of a page.
     pub page_bytes: u32,
     /// Eviction order.
     pub policy: PolicyKind,
-    /// The devices, one shard each; at least one.
+    /// The devices, one shard each; at least one. The first holds all blocks.
     pub devices: Vec<DevicePlan>,
-    /// Limits of each shard's gate.
+    /// Limits of each shard's gate. The one that holds the blocks has those of all shards together.
     pub gate: GateLimits,
     /// The longest lease by time that a shard grants; readers of pages hold theirs without one.
     pub lease_ms_max: u32,
@@ -222,7 +227,7 @@ impl NodePlan {
         };
         let shards = match settings.devices {
             Devices::Count(count) => count,
-            Devices::Auto => auto_shards(settings, block_bytes),
+            Devices::Auto => auto_shards(settings),
         };
         let host = Self::host(budget, settings.page_bytes, shards);
         let is_on = settings.enabled && settings.prefetch;
@@ -260,76 +265,56 @@ impl NodePlan {
         self.devices.iter().map(|device| device.weight).collect()
     }
 
-    /// The bytes that a shard may come to hold: all of the node's, if it is small enough to need loans for oversize blocks.
-    fn bytes_reachable(&self, shard: &Budget) -> u64 {
-        let largest = BLOCK_BYTES_MAX.min(self.budget.bytes_max / 4);
-        if is_oversize(largest, shard.bytes_max) {
-            self.budget.bytes_max
-        } else {
-            shard.bytes_max
-        }
-    }
-
-    /// Each shard's part, in the devices' order. Sums are exactly the node's limits.
+    /// Each shard's part, in the devices' order.
     pub(crate) fn shards(&self) -> Vec<ShardPlan> {
         let budgets = budgets(&self.budget, &self.weights(), self.page_bytes);
         let shard = |(index, budget): (usize, Budget)| ShardPlan {
             config: ShardConfig {
                 page_bytes: self.page_bytes,
-                arena_bytes: self.bytes_reachable(&budget).saturating_mul(GROWTH_MAX),
+                arena_bytes: budget.bytes_max.saturating_mul(GROWTH_MAX),
                 policy: self.policy,
-                // A number of its own for each shard: the same draws everywhere would miss the same blocks.
-                policy_setup: Setup {
-                    seed: u64::try_from(index).unwrap_or(0),
-                },
                 lease_ms_max: self.lease_ms_max,
                 tells_changes: self.watcher.is_some(),
                 ..ShardConfig::new(budget)
             },
-            gate: self.gate,
+            gate: match index {
+                BLOCK_SHARD => self.gate.times(self.devices.len()),
+                _ => self.gate,
+            },
         };
         budgets.into_iter().enumerate().map(shard).collect()
     }
 }
 
-/// Whether a block is too large to be kept within a shard's own budget.
-pub(crate) const fn is_oversize(block_bytes: u64, shard_bytes: u64) -> bool {
-    block_bytes > shard_bytes / 2
-}
-
-/// A node's limits cut over its shards. Sums are exactly the node's.
+/// The limits of each shard: its part of the entries, and for the block shard all else.
 pub(crate) fn budgets(node: &Budget, weights: &[u32], page_bytes: u32) -> Vec<Budget> {
-    let bytes = split(node.bytes_max, weights);
-    let entry_bytes = split(node.entry_bytes_max, weights);
-    let tokens = node.tokens_max.map(|tokens| split(tokens, weights));
-    let part = |parts: &[u64], index: usize| parts.get(index).copied().unwrap_or(0);
-    let budget = |(index, bytes_max): (usize, u64)| {
-        let blocks_max =
-            (bytes_max / u64::from(page_bytes.max(BLOCK_SHARE_BYTES_MIN))).clamp(1, BLOCKS_MAX);
-        Budget {
-            bytes_max,
-            tokens_max: tokens.as_deref().map(|tokens| part(tokens, index)),
-            entry_bytes_max: part(&entry_bytes, index).min(bytes_max),
-            blocks_max: u32::try_from(blocks_max).unwrap_or(u32::MAX),
-            pin_bytes_max: bytes_max / PIN_SHARE_DIVISOR,
-            watermark_high: node.watermark_high,
-            watermark_low: node.watermark_low,
-        }
+    let blocks_max = node.bytes_max / u64::from(page_bytes.max(BLOCK_SHARE_BYTES_MIN));
+    let budget = |(index, entry_bytes_max): (usize, u64)| match index {
+        BLOCK_SHARD => Budget {
+            entry_bytes_max,
+            blocks_max: u32::try_from(blocks_max)
+                .unwrap_or(u32::MAX)
+                .clamp(1, BLOCKS_MAX),
+            pin_bytes_max: node.bytes_max / PIN_SHARE_DIVISOR,
+            ..*node
+        },
+        _ => Budget {
+            bytes_max: entry_bytes_max,
+            tokens_max: node.tokens_max.map(|_| 0),
+            entry_bytes_max,
+            watermark_high: 1_000,
+            watermark_low: 1_000,
+            ..Budget::default()
+        },
     };
-    bytes.iter().copied().enumerate().map(budget).collect()
+    let entry_bytes = split(node.entry_bytes_max.min(node.bytes_max), weights);
+    entry_bytes.into_iter().enumerate().map(budget).collect()
 }
 
-/// One shard a core, but none smaller than it is worth, in bytes or in tokens.
-fn auto_shards(settings: &CacheSettings, block_bytes: u64) -> u32 {
+/// One shard a core, but fewer for a small budget.
+fn auto_shards(settings: &CacheSettings) -> u32 {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let page_bytes = u64::from(settings.page_bytes.max(1));
-    let paged_bytes = block_bytes.div_ceil(page_bytes).saturating_mul(page_bytes);
-    let shard_bytes = SHARD_BYTES_MIN.max(paged_bytes.saturating_mul(SHARD_BLOCKS_MIN));
-    let by_bytes = settings.bytes_max / shard_bytes;
-    let shard_tokens = SHARD_BLOCKS_MIN * u64::from(settings.block_tokens.max(1));
-    let by_tokens = settings.tokens_max.unwrap_or(u64::MAX) / shard_tokens;
-    let worth = by_bytes.min(by_tokens);
-    let shards = worth.clamp(1, u64::try_from(cores).unwrap_or(1));
+    let shards = (settings.bytes_max / SHARD_BYTES_MIN).clamp(1, u64::try_from(cores).unwrap_or(1));
     u32::try_from(shards).unwrap_or(1)
 }
 
@@ -350,7 +335,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_shards_budgets_sum_to_the_nodes(
+        fn the_first_shard_may_use_the_whole_budget_and_entries_are_split(
             bytes in 0_u64..1 << 50,
             tokens in 0_u64..1 << 40,
             weights in prop::collection::vec(0_u32..100, 1..20),
@@ -366,9 +351,9 @@ mod tests {
             let sum = |of: fn(&Budget) -> u64| -> u64 {
                 shards.iter().map(|shard| of(&shard.config.budget)).sum()
             };
-            prop_assert_eq!(sum(|budget| budget.bytes_max), bytes);
+            prop_assert_eq!(shards[BLOCK_SHARD].config.budget.bytes_max, bytes);
             prop_assert_eq!(sum(|budget| budget.tokens_max.unwrap()), tokens);
-            prop_assert!(sum(|budget| budget.entry_bytes_max) <= plan.budget.entry_bytes_max);
+            prop_assert_eq!(sum(|budget| budget.entry_bytes_max), plan.budget.entry_bytes_max);
         }
     }
 
@@ -376,28 +361,19 @@ mod tests {
     fn auto_makes_no_shard_smaller_than_it_is_worth() {
         let cores = std::thread::available_parallelism().unwrap().get();
         let cores = u32::try_from(cores).unwrap();
-        let check = |bytes_max, tokens_max, block_bytes, expected: u32| {
+        let check = |bytes_max, expected: u32| {
             let settings = CacheSettings {
                 bytes_max,
-                tokens_max,
-                block_tokens: 64,
                 ..CacheSettings::default()
             };
-            let plan = NodePlan::for_blocks(&settings, block_bytes).unwrap();
+            let plan = NodePlan::from_settings(&settings).unwrap();
             let shards = u32::try_from(plan.devices.len()).unwrap();
-            assert_eq!(shards, expected.min(cores), "{settings:?} {block_bytes}");
+            assert_eq!(shards, expected.min(cores), "{settings:?}");
         };
-        check(0, None, 0, 1);
-        check(SHARD_BYTES_MIN, None, 0, 1);
-        check(2 * SHARD_BYTES_MIN, None, 0, 2);
-        check(u64::MAX, None, 0, u32::MAX);
-        // Tokens that bind: each shard holds some prefixes, and not a fraction of a block.
-        check(8 << 30, Some(512), 0, 1);
-        check(8 << 30, Some(2 * 64 * 64), 0, 2);
-        // Blocks of a 7B-class model: 32 MiB each.
-        check(8 << 30, None, 32 << 20, 4);
-        check(1 << 30, None, 32 << 20, 1);
-        check(u64::MAX, None, u64::MAX, 1);
+        check(0, 1);
+        check(SHARD_BYTES_MIN, 1);
+        check(2 * SHARD_BYTES_MIN, 2);
+        check(u64::MAX, u32::MAX);
     }
 
     #[test]

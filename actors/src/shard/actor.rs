@@ -1,28 +1,21 @@
 //! The shard actor: turns each message into one or two events and one response. Once running, it must never wait.
 //!
-//! Its state is behind a lock, so that between two messages a caller can run the shard extension on its own thread.
+//! Its state is behind a lock, so that between two messages a caller can run a step on its own thread.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::sync::{Mutex, oneshot};
-use ultrakv_cache::{
-    BlockKey, Demotion, Effect, Event, Leeway, Lent, PutRefusal, ReservationId, Shrink, Term,
-    Ticket,
-};
+use tokio::sync::Mutex;
+use ultrakv_cache::{BlockKey, Demotion, Effect, Event, Leeway, Lent, Shrink, Term};
 
 use super::budget::Excess;
-use super::lease::{LentBlock, Reservation};
-use super::message::{
-    ArenaPurge, Ask, Candidate, Committed, Condition, Relief, Reserve, Reserved, ShardMsg, Turn,
-    Wanted,
-};
+use super::lease::LentBlock;
+use super::message::{ArenaPurge, Ask, Candidate, Relief, ShardMsg, Turn, Wanted};
 use super::port::Life;
+use super::reserve::{admit, commit, reserve};
 pub(crate) use super::state::ShardLink;
-use super::state::{ShardState, pages};
-use crate::device::Claim;
-use crate::handle::Permit;
+use super::state::ShardState;
 use crate::{BootId, RequestError};
 
 /// Blocks in pieces that are moved at a time: enough to keep up, since few ever are.
@@ -50,13 +43,13 @@ impl Actor for ShardActor {
         let mut state = shared.lock().await;
         // From here on messages are kept in the mailbox: whoever waits for this start may ask.
         state.link.port.begin(Arc::clone(&state.life));
+        state.settle_budget();
         state.visit(|_, _| {});
         state.is_in_step = false;
         drop(state);
         Ok(shared)
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm a message, and nothing else")]
     async fn handle(
         &self,
         _myself: ActorRef<ShardMsg>,
@@ -64,104 +57,22 @@ impl Actor for ShardActor {
         shared: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         let mut locked = shared.lock().await;
-        let (state, mut goes_on) = (&mut *locked, false);
+        let state = &mut *locked;
         if std::mem::replace(&mut state.is_in_step, true) {
-            return Err("the shard extension panicked on a caller's thread".into());
+            return Err("a step panicked on a caller's thread".into());
         }
-        match message {
-            ShardMsg::Match(ask) => answer(state, ask, match_chain),
-            ShardMsg::Contains(ask) => answer(state, ask, |state, keys| {
-                let now = state.link.port.clock.now();
-                let contains = |key| state.shard.contains(key, now);
-                keys.iter().map(contains).collect()
-            }),
-            ShardMsg::Describe(ask) => answer(state, ask, |state, key| state.shard.describe(&key)),
-            ShardMsg::Get(ask) => answer(state, ask, get),
-            ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Tell(_) | ShardMsg::Persist(_) => {
-                handle_list(state, message);
-            }
-            ShardMsg::Explain(ask) => {
-                answer(state, ask, |state, key| state.shard.explain(&key));
-            }
-            ShardMsg::Policy(ask) => answer(state, ask, |state, next_max| state.policy(next_max)),
-            ShardMsg::Reserve(ask) => answer(state, ask, |state, wish| admit(state, &wish)),
-            ShardMsg::Recast(ask) => answer(state, ask, |state, recast| {
-                reserve(state, |ticket| Event::Recast { ticket, recast })
-            }),
-            ShardMsg::KeepRaw(ask) => answer(state, ask, |state, key| {
-                state.feed(Event::KeepRaw { key });
-            }),
-            ShardMsg::Commit {
-                reservation,
-                checksum,
-                condition,
-                permit,
-                reply,
-            } => {
-                // The commit then finds no reservation.
-                if !holds(state, condition) {
-                    state.feed(Event::Abort { reservation });
-                }
-                state.shard.seal(reservation, checksum);
-                commit(state, reservation, permit, reply);
-            }
-            ShardMsg::Abort { reservation } => {
-                state.feed(Event::Abort { reservation });
-            }
-            ShardMsg::Released => state.release_leases(),
-            ShardMsg::Expect(ask) => answer(state, ask, |state, (keys, ms)| {
-                state.feed(Event::Expect { keys, ms });
-            }),
-            ShardMsg::Pin(ask) => answer(state, ask, |state, (keys, pin)| {
-                match state.ask(|ticket| Event::Pin { ticket, keys, pin }) {
-                    Effect::Pinned { outcomes, .. } => outcomes,
-                    other => not_an_answer(&other),
-                }
-            }),
-            ShardMsg::Remove(ask) => answer(state, ask, remove),
-            ShardMsg::EvictChosen(ask) => answer(state, ask, evict_chosen),
-            ShardMsg::Purge(ask) => answer(state, ask, |state, arena| {
-                match state.ask(|ticket| Event::Purge { ticket, arena }) {
-                    Effect::Purged { blocks, .. } => ArenaPurge { blocks },
-                    other => not_an_answer(&other),
-                }
-            }),
-            ShardMsg::Guest => {
-                let messages = state.life.take_inbox();
-                goes_on = state.visit(|guest, world| guest.handle(messages, world));
-            }
-            ShardMsg::GuestTick => {
-                state.is_ticking = false;
-                goes_on = state.visit(|guest, world| guest.tick(world));
-            }
-            ShardMsg::Evict(ask) => answer(state, ask, |state, turn| {
-                state.has_turn = true;
-                let relief = evict(state, turn);
-                state.has_turn = false;
-                relief
-            }),
-            ShardMsg::MayShrinkTo(ask) => answer(state, ask, |state, budget| {
-                state.shard.may_shrink_to(budget)
-            }),
-            ShardMsg::Resize(ask) => answer(state, ask, |state, ()| state.settle_budget()),
-            ShardMsg::Adopt(ask) => answer(state, ask, |state, ()| state.adopt()),
-            ShardMsg::Paging(ask) => answer(state, ask, |state, ()| state.shard.paging()),
-            ShardMsg::Writes(ask) => answer(state, ask, |state, ()| state.writes.counts()),
-            ShardMsg::Stats(ask) => answer(state, ask, |state, ()| state.report()),
-            ShardMsg::Uses(ask) => answer(state, ask, |state, places| {
-                state.learn_quotas();
-                let uses = places.iter().map(|place| state.shard.use_of(place));
-                uses.collect()
-            }),
-            #[cfg(any(test, feature = "chaos"))]
-            #[expect(clippy::panic, reason = "the message orders it")]
-            ShardMsg::Panic => panic!("told to panic"),
+        if message.is_on_block_path() {
+            state.life.queued.fetch_sub(1, Ordering::SeqCst);
+        }
+        let goes_on = match message {
             #[cfg(any(test, feature = "chaos"))]
             ShardMsg::Stall(begun, until) => {
                 let _ = begun.send(());
                 let _ = until.await;
+                false
             }
-        }
+            message => step(state, message),
+        };
         state.is_in_step = false;
         drop(locked);
         if goes_on {
@@ -169,6 +80,102 @@ impl Actor for ShardActor {
         }
         Ok(())
     }
+}
+
+/// Handles one message. Returns whether the shard extension goes on in another step.
+#[expect(clippy::too_many_lines, reason = "one arm a message, and nothing else")]
+pub(super) fn step(state: &mut ShardState, message: ShardMsg) -> bool {
+    let mut goes_on = false;
+    match message {
+        ShardMsg::Match(ask) => answer(state, ask, match_chain),
+        ShardMsg::Contains(ask) => answer(state, ask, |state, keys| {
+            let now = state.link.port.clock.now();
+            let contains = |key| state.shard.contains(key, now);
+            keys.iter().map(contains).collect()
+        }),
+        ShardMsg::Describe(ask) => answer(state, ask, |state, key| {
+            Some((state.shard.describe(&key)?, state.shard.children(&key)))
+        }),
+        ShardMsg::Capacity(ask) => answer(state, ask, ShardState::capacity),
+        ShardMsg::Get(ask) => answer(state, ask, get),
+        ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Tell(_) | ShardMsg::Persist(_) => {
+            handle_list(state, message);
+        }
+        ShardMsg::Explain(ask) => {
+            answer(state, ask, |state, key| state.shard.explain(&key));
+        }
+        ShardMsg::Policy(ask) => answer(state, ask, |state, next_max| state.policy(next_max)),
+        ShardMsg::Reserve(ask) => answer(state, ask, |state, run| admit(state, &run)),
+        ShardMsg::Recast(ask) => answer(state, ask, |state, recast| {
+            reserve(state, |ticket| Event::Recast { ticket, recast })
+        }),
+        ShardMsg::KeepRaw(ask) => answer(state, ask, |state, key| {
+            state.feed(Event::KeepRaw { key });
+        }),
+        ShardMsg::Commit { run, permit, reply } => {
+            let committed = commit(state, run);
+            drop(permit);
+            // A writer that left has its blocks stored all the same.
+            let _ = reply.send(committed);
+        }
+        ShardMsg::Abort { reservation } => {
+            state.feed(Event::Abort { reservation });
+        }
+        ShardMsg::Released => state.release_leases(),
+        ShardMsg::Expect(ask) => answer(state, ask, |state, (keys, ms)| {
+            state.feed(Event::Expect { keys, ms });
+        }),
+        ShardMsg::Pin(ask) => answer(state, ask, |state, (keys, pin)| {
+            match state.ask(|ticket| Event::Pin { ticket, keys, pin }) {
+                Effect::Pinned { outcomes, .. } => outcomes,
+                other => not_an_answer(&other),
+            }
+        }),
+        ShardMsg::Remove(ask) => answer(state, ask, remove),
+        ShardMsg::EvictChosen(ask) => answer(state, ask, evict_chosen),
+        ShardMsg::Purge(ask) => answer(state, ask, |state, arena| {
+            match state.ask(|ticket| Event::Purge { ticket, arena }) {
+                Effect::Purged { blocks, .. } => ArenaPurge { blocks },
+                other => not_an_answer(&other),
+            }
+        }),
+        ShardMsg::Guest => {
+            let messages = state.life.take_inbox();
+            goes_on = state.visit(|guest, world| guest.handle(messages, world));
+        }
+        ShardMsg::GuestTick => {
+            state.is_ticking = false;
+            goes_on = state.visit(|guest, world| guest.tick(world));
+        }
+        ShardMsg::Evict(ask) => answer(state, ask, |state, turn| {
+            state.has_turn = true;
+            let relief = evict(state, turn);
+            state.has_turn = false;
+            relief
+        }),
+        ShardMsg::MayShrinkTo(ask) => answer(state, ask, |state, budget| {
+            state.shard.may_shrink_to(state.budget_left(budget))
+        }),
+        ShardMsg::Resize(ask) => answer(state, ask, |state, ()| state.settle_budget()),
+        ShardMsg::Adopt(ask) => answer(state, ask, |state, ()| state.adopt()),
+        ShardMsg::Paging(ask) => answer(state, ask, |state, ()| state.shard.paging()),
+        ShardMsg::Writes(ask) => answer(state, ask, |state, ()| state.writes.counts()),
+        ShardMsg::Stats(ask) => answer(state, ask, |state, ()| {
+            state.settle_budget();
+            state.report()
+        }),
+        ShardMsg::Uses(ask) => answer(state, ask, |state, places| {
+            state.learn_quotas();
+            let uses = places.iter().map(|place| state.shard.use_of(place));
+            uses.collect()
+        }),
+        #[cfg(any(test, feature = "chaos"))]
+        #[expect(clippy::panic, reason = "the message orders it")]
+        ShardMsg::Panic => panic!("told to panic"),
+        #[cfg(any(test, feature = "chaos"))]
+        ShardMsg::Stall(..) => {}
+    }
+    goes_on
 }
 
 /// Lends the thread to others between two turns of a guest that has much to do. The mailbox is never empty meanwhile, and
@@ -198,7 +205,7 @@ fn answer<Q, A>(
 }
 
 /// The state machine answered another question than the one asked: a broken invariant.
-fn not_an_answer(effect: &Effect) -> ! {
+pub(super) fn not_an_answer(effect: &Effect) -> ! {
     unreachable!("{effect:?} does not answer what the shard was asked")
 }
 
@@ -276,127 +283,6 @@ fn evict_chosen(state: &mut ShardState, mut keys: Vec<BlockKey>) -> Vec<BlockKey
         is_evictable
     });
     keys
-}
-
-fn holds(state: &ShardState, condition: Condition) -> bool {
-    match condition {
-        Condition::None => true,
-        Condition::After(ancestor) => {
-            state.shard.contains(&ancestor, state.link.port.clock.now())
-                || Excess::above(&state.shard.stats().usage, &state.budget, 500).is_none()
-                || state.link.gpus.find(&ancestor).is_some()
-        }
-        Condition::OnGpu(key, checksum) => {
-            let found = state.link.gpus.find(&key);
-            found.is_some_and(|found| found.header.checksum == checksum)
-        }
-        Condition::OnDisk(key, checksum) => {
-            let found = state.link.disk.as_ref().and_then(|disk| disk.find(&key));
-            found.is_some_and(|found| found.has_checksum(checksum))
-        }
-    }
-}
-
-/// Reserves pages for a new block; `None` if they are free only after a demotion.
-fn admit(state: &mut ShardState, wish: &Reserve) -> Option<Reserved> {
-    let reserved = try_admit(state, wish)?;
-    // A block that moves between tiers was not missed, and a refused one may be retried.
-    if matches!(wish.condition, Condition::None | Condition::After(_))
-        && matches!(reserved, Reserved::Pages(_) | Reserved::NotAdmitted)
-    {
-        let is_admitted = matches!(reserved, Reserved::Pages(_));
-        state.writes.record(&wish.block.key, is_admitted);
-    }
-    Some(reserved)
-}
-
-fn try_admit(state: &mut ShardState, wish: &Reserve) -> Option<Reserved> {
-    let key = wish.block.key;
-    let is_resident = || state.shard.contains(&key, state.link.port.clock.now());
-    if !state.link.arenas.is_open(wish.block.arena)
-        || !holds(state, wish.condition) && !is_resident()
-    {
-        return Some(Reserved::NotAdmitted);
-    }
-    let mut block = Box::new(wish.block);
-    if let Some(disk) = &state.link.disk
-        && let Some(found) = disk.find(&key)
-        && !is_resident()
-    {
-        if !matches!(wish.condition, Condition::OnDisk(..)) {
-            disk.store().touch(&key);
-            return Some(Reserved::Known);
-        }
-        // The time that a promotion waited must not prolong the block's life.
-        block.retain.ttl_ms = disk.ttl_ms(found.expires_unix_ms);
-    }
-    if let Some(found) = state.link.gpus.find(&key)
-        && !is_resident()
-    {
-        match wish.condition {
-            Condition::None | Condition::After(_) => return Some(Reserved::Known),
-            Condition::OnGpu(..) => block.retain.ttl_ms = found.ttl_ms(state.link.port.clock.now()),
-            Condition::OnDisk(..) => {}
-        }
-    }
-    let mode = state.set_demotion(match wish.may_wait {
-        true => Demotion::Always,
-        false => Demotion::Background,
-    });
-    let reserved = reserve(state, |ticket| Event::Reserve { ticket, block });
-    let is_demoting = mode == Demotion::Always && state.shard.demoting_bytes() > 0;
-    let must_wait = is_demoting && matches!(reserved, Reserved::Refused(PutRefusal::NoRoom));
-    (!must_wait).then_some(reserved)
-}
-
-fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reserved {
-    let (reservation, arena, extents) = match state.ask(event) {
-        Effect::Reserved {
-            reservation,
-            arena,
-            extents,
-            ..
-        } => (reservation, arena, extents),
-        Effect::Known { .. } => return Reserved::Known,
-        Effect::NotAdmitted { .. } => return Reserved::NotAdmitted,
-        Effect::Refused { why, .. } => return Reserved::Refused(why),
-        other => not_an_answer(&other),
-    };
-    match state.open(arena) {
-        Ok(region) => {
-            let claim = Claim::write(&region, pages(&extents));
-            let life = Arc::clone(&state.life);
-            Reserved::Pages(Reservation::new(reservation, claim, life))
-        }
-        Err(error) => {
-            state
-                .link
-                .port
-                .tier_failed("failed to open an arena", &error);
-            state.feed(Event::Abort { reservation });
-            Reserved::NotAdmitted
-        }
-    }
-}
-
-fn commit(
-    state: &mut ShardState,
-    reservation: ReservationId,
-    permit: Permit,
-    reply: oneshot::Sender<Committed>,
-) {
-    let committed = match state.ask(|ticket| Event::Commit {
-        ticket,
-        reservation,
-    }) {
-        Effect::Stored { .. } => Committed::Stored,
-        Effect::Known { .. } => Committed::Known,
-        Effect::Refused { why, .. } => Committed::Refused(why),
-        other => not_an_answer(&other),
-    };
-    drop(permit);
-    // A writer that left has its block stored all the same.
-    let _ = reply.send(committed);
 }
 
 /// Lets time pass, gives back what an earlier life's readers have left, and frees one batch.

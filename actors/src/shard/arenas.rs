@@ -1,4 +1,4 @@
-//! The arena registry, shared by all shards of a node: arena numbers, which arenas are open, and their per-shard quotas.
+//! The arena registry, shared by all shards of a node: arena numbers, which arenas are open, and their quotas.
 //!
 //! A purge closes an arena permanently before the shards are notified, so a writer that still holds the old domain cannot store
 //! anything after the shards have dropped it.
@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use parking_lot::RwLock;
 use ultrakv_cache::{ArenaId, DomainPlace, Quota};
 
-/// What domains may use of one shard.
+/// What domains may use of a node, or of one shard.
 pub(crate) type ShardQuotas = Vec<(DomainPlace, Quota)>;
 
 /// Open arenas. As many as there are sharings, since each purge opens one and closes one.
@@ -42,14 +42,14 @@ impl Arenas {
         ArenaId(number)
     }
 
-    /// What domains may use of each shard from now on.
+    /// What domains may use of the node from now on.
     pub(crate) fn set_quotas(&self, quotas: ShardQuotas) {
         if **self.quotas.load() != quotas {
             self.quotas.store(Arc::new(quotas));
         }
     }
 
-    /// What domains may use of each shard, where that is not what is `known`.
+    /// What domains may use of the node, where that is not what is `known`.
     pub(crate) fn new_quotas(&self, known: &Arc<ShardQuotas>) -> Option<Arc<ShardQuotas>> {
         let quotas = self.quotas.load();
         (!Arc::ptr_eq(&quotas, known)).then(|| Arc::clone(&quotas))
@@ -63,12 +63,5 @@ impl Arenas {
     /// Whether objects may be stored in it.
     pub(crate) fn is_open(&self, arena: ArenaId) -> bool {
         self.numbers.read().open.contains(&arena.0)
-    }
-
-    /// The bytes that an arena's quota allows in one shard.
-    pub(crate) fn quota_bytes(&self, arena: ArenaId) -> u64 {
-        let quotas = self.quotas.load();
-        let own = quotas.iter().find(|(place, _)| place.arena == arena);
-        own.map_or(u64::MAX, |(_, quota)| quota.bytes_max)
     }
 }

@@ -16,28 +16,28 @@ use crate::handle::Permit;
 const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl ShardPort {
-    /// Asks for pages, and again each time that the disk tier has released some.
+    /// Asks for the pages of at least one block, and again each time that the disk tier has released some.
     pub(crate) async fn reserve(
         &self,
         permit: &Permit,
-        (block, condition): (ReserveBlock, Condition),
+        (blocks, condition): (&[ReserveBlock], Condition),
         deadline: Deadline,
-    ) -> Result<Reserved, RequestError> {
+    ) -> Result<Vec<Reserved>, RequestError> {
         let wait = DISK_WAIT_MAX.min(self.clock.remaining(deadline) / 2);
         let (until, mut has_timed_out) = (self.clock.deadline(wait), false);
         loop {
             let released = self.released.notified();
             let may_wait = !has_timed_out && !self.is_disk_stalled.load(Ordering::Relaxed);
-            let question = Box::new(Reserve {
-                block,
+            let question = Reserve {
+                blocks: blocks.to_vec(),
                 condition,
                 may_wait,
-            });
+            };
             let answer = self
                 .ask(permit, question, deadline, ShardMsg::Reserve)
                 .await?;
-            if let Some(reserved) = answer {
-                return Ok(reserved);
+            if !answer.is_empty() {
+                return Ok(answer);
             }
             let left = self.clock.remaining(until);
             has_timed_out = left.is_zero() || tokio::time::timeout(left, released).await.is_err();

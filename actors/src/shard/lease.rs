@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use ultrakv_cache::{BlockHeader, LeaseId, ReservationId};
 
-use super::message::{Committed, Condition, ShardMsg};
+use super::message::{Commit, Committed, Condition, ShardMsg};
 use super::port::Life;
 use crate::RequestError;
 use crate::device::{Claim, TierError};
@@ -173,29 +173,36 @@ impl Reservation {
         claim.unwrap_or_else(|| unreachable!("the claim ends only with the reservation"))
     }
 
+    pub(super) const fn id(&self) -> ReservationId {
+        self.id
+    }
+
     /// The life of the shard that gave the pages.
     pub(crate) fn life(&self) -> Arc<Life> {
         Arc::clone(&self.life)
     }
 
-    /// Asks to make the block visible; gives where the answer will come.
+    /// Asks to make blocks that were reserved together visible, each with its checksum; gives where the answer will come.
     pub(crate) fn commit(
-        mut self,
-        checksum: u64,
-        condition: Condition,
+        life: &Life,
+        run: impl Iterator<Item = (Self, u64, Condition)>,
         permit: Permit,
-    ) -> Result<oneshot::Receiver<Committed>, RequestError> {
-        // The writer's claim ends before the shard may lend the pages to a reader.
-        self.claim = None;
-        self.committed = true;
-        let (reply, answer) = oneshot::channel();
-        self.life.send(ShardMsg::Commit {
-            reservation: self.id,
-            checksum,
-            condition,
-            permit,
-            reply,
-        })?;
+    ) -> Result<oneshot::Receiver<Vec<Committed>>, RequestError> {
+        // Each writer's claim ends here, before the shard may lend the pages to a reader.
+        let run = run.map(|(mut reservation, checksum, condition)| {
+            assert!(
+                std::ptr::eq(&*reservation.life, life),
+                "reserved in another life"
+            );
+            reservation.committed = true;
+            Commit {
+                reservation: reservation.id,
+                checksum,
+                condition,
+            }
+        });
+        let (run, (reply, answer)) = (run.collect(), oneshot::channel());
+        life.run_or_send(ShardMsg::Commit { run, permit, reply })?;
         Ok(answer)
     }
 }

@@ -10,6 +10,7 @@ use ultrakv_cache::{
     PinOutcome, PutRefusal, Recast, ReservationId, ReserveBlock, Shrink, Standing,
 };
 
+use super::capacity::Capacity;
 use super::lease::{LentBlock, Reservation};
 use super::report::{PolicyReport, ShardReport};
 use super::writes::WriteCounts;
@@ -32,8 +33,10 @@ pub(crate) enum ShardMsg {
     Match(Ask<Vec<BlockKey>, usize>),
     /// Which of these blocks are here?
     Contains(Ask<Vec<BlockKey>, Vec<bool>>),
-    /// Where is this block in its chain, if it is here?
-    Describe(Ask<BlockKey, Option<Listed>>),
+    /// Where is this block in its chain, and how many children has it, if it is here?
+    Describe(Ask<BlockKey, Option<(Listed, u32)>>),
+    /// How much fits of this arena's blocks?
+    Capacity(Ask<ArenaId, Capacity>),
     /// Lend blocks.
     Get(Ask<Wanted, Vec<Option<LentBlock>>>),
     /// Keep blocks until a time is over; which are there?
@@ -44,19 +47,17 @@ pub(crate) enum ShardMsg {
     Tell(Ask<(u32, u32), BlockPage>),
     /// Lend the disk tier what is here, from a number on, so many at most.
     Persist(Ask<(u32, u32), BlockPage>),
-    /// Give pages to fill. The answer is `None` if the writer is to wait for the disk tier to release some.
-    Reserve(Ask<Box<Reserve>, Option<Reserved>>),
+    /// Give pages to fill. The answer is empty if the writer is to wait for the disk tier to release some.
+    Reserve(Ask<Reserve, Vec<Reserved>>),
     /// Give pages for another form of a block, if they are free.
     Recast(Ask<Box<Recast>, Reserved>),
     /// Leave a block as it is that could not be made smaller.
     KeepRaw(Ask<BlockKey, ()>),
     /// The pages are filled. Without a deadline of its own: the work is done.
     Commit {
-        reservation: ReservationId,
-        checksum: u64,
-        condition: Condition,
+        run: Vec<Commit>,
         permit: Permit,
-        reply: oneshot::Sender<Committed>,
+        reply: oneshot::Sender<Vec<Committed>>,
     },
     /// The pages will not be filled. At most one for each open reservation, whose
     /// number the cache limits.
@@ -107,6 +108,23 @@ pub(crate) enum ShardMsg {
 
 impl ractor::Message for ShardMsg {}
 
+impl ShardMsg {
+    /// Whether it is a step of a block read or write. These keep their order, in the mailbox or outside it.
+    pub(super) const fn is_on_block_path(&self) -> bool {
+        matches!(
+            self,
+            Self::Match(_)
+                | Self::Contains(_)
+                | Self::Describe(_)
+                | Self::Capacity(_)
+                | Self::Get(_)
+                | Self::Reserve(_)
+                | Self::Commit { .. }
+                | Self::Abort { .. }
+        )
+    }
+}
+
 /// Some of the blocks of one life of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockPage {
@@ -127,12 +145,20 @@ pub(crate) struct Wanted {
     pub(crate) is_use: bool,
 }
 
-/// A request for pages.
+/// A request for the pages of consecutive blocks of a chain.
 pub(crate) struct Reserve {
-    pub(crate) block: ReserveBlock,
+    pub(crate) blocks: Vec<ReserveBlock>,
+    /// Of the first block.
     pub(crate) condition: Condition,
     /// Whether the writer would rather wait for the disk than have victims dropped.
     pub(crate) may_wait: bool,
+}
+
+/// A block whose pages are filled.
+pub(crate) struct Commit {
+    pub(super) reservation: ReservationId,
+    pub(super) checksum: u64,
+    pub(super) condition: Condition,
 }
 
 /// What must hold when a block is reserved and again when it is committed.

@@ -11,24 +11,29 @@
 mod actor;
 mod arenas;
 mod budget;
+mod capacity;
 mod demote;
 mod lease;
 mod message;
 mod meters;
 mod port;
 mod report;
+mod reserve;
+mod share;
 mod state;
 mod timed;
 mod writes;
 
 pub(crate) use actor::{ShardActor, ShardLink};
 pub(crate) use arenas::Arenas;
+pub use capacity::Capacity;
 pub use lease::{BlockLease, LeasedBlock};
 pub(crate) use lease::{LentBlock, Reservation};
 pub use message::{ArenaPurge, BlockPage};
 pub(crate) use message::{
-    Candidate, Committed, Condition, Relief, Reserved, ShardMsg, Turn, Wanted,
+    Ask, Candidate, Committed, Condition, Relief, Reserved, ShardMsg, Turn, Wanted,
 };
 pub(crate) use port::ShardPort;
 pub use report::{PolicyReport, ShardReport};
+pub(crate) use share::BLOCK_SHARD;
 pub use writes::WriteCounts;

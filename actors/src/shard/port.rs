@@ -3,7 +3,7 @@
 //! Handles and the eviction actor reach a shard only through its port. Each restart installs a new [`Life`] in it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use ultrakv_cache::{Budget, LeaseId, PolicyKind};
 
 use super::message::{Ask, ShardMsg};
 use super::meters::NotAdmitted;
+use super::share::EntryShare;
 use super::state::ShardState;
 use crate::clock::{Clock, Deadline};
 use crate::device::{Device, Region, TierError};
@@ -59,6 +60,12 @@ pub(crate) struct ShardPort {
     pub(super) released: Notify,
     /// Set when a writer waited for that in vain, until it happens. Meanwhile writers do not wait.
     pub(super) is_disk_stalled: AtomicBool,
+    /// What its entries take, unless it is the block shard.
+    pub(super) entries: EntryShare,
+    /// Set on the block shard when other shards' entries have changed what is left of a quota.
+    pub(super) are_quotas_stale: AtomicBool,
+    /// Set on the block shard while hard pins take bytes that other shards' entries need too.
+    pub(super) is_pinned_over: AtomicBool,
     /// Turns of eviction it was given.
     #[cfg(test)]
     pub(crate) turns: std::sync::atomic::AtomicU64,
@@ -82,6 +89,8 @@ pub(crate) struct Life {
     inbox: Mutex<Option<Vec<GuestMessage>>>,
     /// A wake is on its way to the guest.
     is_woken: AtomicBool,
+    /// Messages of the block path in the mailbox.
+    pub(super) queued: AtomicUsize,
 }
 
 impl ShardPort {
@@ -104,6 +113,9 @@ impl ShardPort {
             shrinking: AtomicBool::new(false),
             released: Notify::new(),
             is_disk_stalled: AtomicBool::new(false),
+            entries: EntryShare::default(),
+            are_quotas_stale: AtomicBool::new(false),
+            is_pinned_over: AtomicBool::new(false),
             #[cfg(test)]
             turns: std::sync::atomic::AtomicU64::new(0),
             orders: Mutex::new(Orders {
@@ -132,22 +144,10 @@ impl ShardPort {
 
     /// Runs the shard extension on this thread, unless the shard is busy or has stopped.
     pub(crate) fn try_step(&self, step: impl FnOnce(&mut dyn ShardGuest, &mut GuestWorld<'_>)) {
-        let life = self.life.load();
-        let Some(shared) = life.as_ref().and_then(|life| life.state.upgrade()) else {
-            return;
-        };
-        let mut tries =
-            (0..TRIES_MAX).map(|_| shared.try_lock().map_err(|_| std::hint::spin_loop()));
-        let Some(mut state) = tries.find_map(Result::ok) else {
-            return;
-        };
-        if std::mem::replace(&mut state.is_in_step, true) {
-            return;
-        }
-        match catch_unwind(AssertUnwindSafe(|| state.visit(step))) {
-            Ok(_) => state.is_in_step = false,
-            // The actor fails at its next message, and is restarted.
-            Err(_) => state.life.wake_guest(),
+        if let Some(life) = &*self.life.load() {
+            life.try_step(|state| {
+                state.visit(step);
+            });
         }
     }
 
@@ -207,7 +207,7 @@ impl ShardPort {
             permit: permit.clone(),
             reply,
         };
-        life.send(message(ask))?;
+        life.run_or_send(message(ask))?;
         self.answer(&life, answer, deadline).await?
     }
 
@@ -215,9 +215,18 @@ impl ShardPort {
     pub(crate) async fn answer<A>(
         &self,
         life: &Life,
-        answer: oneshot::Receiver<A>,
+        mut answer: oneshot::Receiver<A>,
         deadline: Deadline,
     ) -> Result<A, RequestError> {
+        match answer.try_recv() {
+            Ok(answer) => {
+                // A task that is always answered at once must still let others run.
+                tokio::task::consume_budget().await;
+                return Ok(answer);
+            }
+            Err(oneshot::error::TryRecvError::Closed) => return Err(RequestError::Stopped),
+            Err(oneshot::error::TryRecvError::Empty) => {}
+        }
         let mut over = life.over.clone();
         tokio::select! {
             // An answer that was given counts, even when the life ended right after.
@@ -247,12 +256,51 @@ impl Life {
             released: Mutex::default(),
             inbox: Mutex::new(Some(Vec::new())),
             is_woken: AtomicBool::new(false),
+            queued: AtomicUsize::new(0),
         };
         (Arc::new(life), end)
     }
 
+    /// Runs a step on this thread, unless the shard is busy or has stopped.
+    fn try_step(&self, step: impl FnOnce(&mut ShardState)) {
+        let Some(shared) = self.state.upgrade() else {
+            return;
+        };
+        let mut tries =
+            (0..TRIES_MAX).map(|_| shared.try_lock().map_err(|_| std::hint::spin_loop()));
+        let Some(mut state) = tries.find_map(Result::ok) else {
+            return;
+        };
+        if std::mem::replace(&mut state.is_in_step, true) {
+            return;
+        }
+        match catch_unwind(AssertUnwindSafe(|| step(&mut state))) {
+            Ok(()) => state.is_in_step = false,
+            // The actor fails at its next message, and is restarted.
+            Err(_) => self.wake_guest(),
+        }
+    }
+
+    /// Handles a message of the block path on this thread if the shard is idle, which saves two thread switches. Sends any other.
+    pub(crate) fn run_or_send(&self, message: ShardMsg) -> Result<(), RequestError> {
+        let may_run = message.is_on_block_path() && self.queued.load(Ordering::SeqCst) == 0;
+        let mut unhandled = Some(message);
+        if may_run {
+            self.try_step(|state| {
+                state.release_leases();
+                if let Some(message) = unhandled.take() {
+                    super::actor::step(state, message);
+                }
+            });
+        }
+        unhandled.map_or(Ok(()), |message| self.send(message))
+    }
+
     /// Sends a message, or says that this life is over.
     pub(crate) fn send(&self, message: ShardMsg) -> Result<(), RequestError> {
+        if message.is_on_block_path() {
+            self.queued.fetch_add(1, Ordering::SeqCst);
+        }
         self.actor
             .send_message(message)
             .map_err(|_| RequestError::Stopped)

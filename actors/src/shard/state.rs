@@ -20,6 +20,7 @@ use super::message::{BlockPage, ShardMsg};
 use super::meters::Meters;
 use super::port::{Life, ShardPort};
 use super::report::{PolicyReport, ShardReport};
+use super::share::BLOCK_SHARD;
 use super::timed::TimedLeases;
 use super::writes::Writes;
 use crate::device::{Claim, Pages, Region, TierError};
@@ -37,6 +38,8 @@ const GUEST_TICK: Duration = Duration::from_millis(10);
 #[derive(Clone)]
 pub(crate) struct ShardLink {
     pub(crate) port: Arc<ShardPort>,
+    /// All shards of the node.
+    pub(crate) shards: Arc<[Arc<ShardPort>]>,
     pub(crate) arenas: Arc<Arenas>,
     pub(crate) eviction: Arc<EvictionPort>,
     pub(crate) prefetch: Arc<PrefetchPort>,
@@ -45,6 +48,12 @@ pub(crate) struct ShardLink {
     pub(crate) gpus: Arc<GpuTier>,
     /// Who makes guests, once they are admitted.
     pub(crate) guests: Arc<OnceLock<Arc<dyn GuestFactory>>>,
+}
+
+impl ShardLink {
+    pub(super) fn block_shard(&self) -> &ShardPort {
+        self.shards.get(BLOCK_SHARD).unwrap_or(&self.port)
+    }
 }
 
 /// One life of a shard.
@@ -69,8 +78,8 @@ pub(crate) struct ShardState {
     /// Set during a step, and so left set by a panic. The state is not used again after that.
     pub(super) is_in_step: bool,
     guest: Option<Box<dyn ShardGuest>>,
-    /// The quotas that the state machine knows.
-    quotas: Arc<ShardQuotas>,
+    /// The node's quotas, of which the state machine knows its part.
+    pub(super) quotas: Arc<ShardQuotas>,
     regions: BTreeMap<ArenaId, Arc<Region>>,
     effects: Vec<Effect>,
     last_ticket: u64,
@@ -141,12 +150,17 @@ impl ShardState {
 
     /// Quotas that changed since the last event hold before the next one.
     pub(super) fn learn_quotas(&mut self) {
-        if let Some(quotas) = self.link.arenas.new_quotas(&self.quotas) {
-            self.quotas = Arc::clone(&quotas);
-            self.hand_in(Event::Quotas {
-                quotas: Vec::clone(&quotas),
-            });
+        let is_stale = &self.link.port.are_quotas_stale;
+        let is_stale = is_stale.load(Ordering::Relaxed) && is_stale.swap(false, Ordering::SeqCst);
+        match self.link.arenas.new_quotas(&self.quotas) {
+            Some(quotas) => self.quotas = quotas,
+            None if is_stale => {}
+            None => return,
         }
+        self.hand_in(Event::Quotas {
+            quotas: self.quotas_left(),
+        });
+        self.publish_entries(true);
     }
 
     fn hand_in(&mut self, event: Event) -> Option<Effect> {
@@ -190,6 +204,7 @@ impl ShardState {
             self.life.wake_guest();
         }
         self.carry_out(effects);
+        self.publish_entries(false);
         goes_on
     }
 
@@ -328,15 +343,19 @@ impl ShardState {
         }
     }
 
-    /// Brings the limits to where they should be: where they were ordered to, less what readers hold of earlier lives. What is
-    /// in the way now may be gone at the next call.
+    /// Brings the limits to where they should be: where they were ordered to, less what other shards and readers of earlier lives
+    /// hold. What is in the way now may be gone at the next call.
     ///
     /// # Panics
     /// As [`ShardState::ask`].
     pub(super) fn settle_budget(&mut self) -> Fit {
-        let port = &self.link.port;
-        let budget = less_residue(port.orders().budget, port.residue_bytes());
+        let budget = self.budget_left(self.link.port.orders().budget);
         if self.settled == Some(budget) {
+            self.link
+                .port
+                .is_pinned_over
+                .store(false, Ordering::Relaxed);
+            self.publish_entries(true);
             return Fit::Whole;
         }
         let effect = self.ask(|ticket| Event::Resize { ticket, budget });
@@ -350,6 +369,9 @@ impl ShardState {
             self.stored_when_cut = Some(stats.stored);
         }
         self.budget = stats.budget;
+        let is_pinned_over = &self.link.port.is_pinned_over;
+        is_pinned_over.store(fit == Fit::Pinned, Ordering::Relaxed);
+        self.publish_entries(true);
         fit
     }
 
@@ -377,7 +399,7 @@ impl ShardState {
             shard: port.index,
             tier: port.device.tier(),
             boot_id: self.life.boot_id,
-            budget: self.budget,
+            budget: self.budget_reported(),
             stats: self.shard.stats(),
             memory_bytes: memory.map(Result::unwrap_or_default).sum(),
             claimed_bytes: self

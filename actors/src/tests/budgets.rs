@@ -5,17 +5,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::*;
 
-/// The resident memory of this process's memfds of ours, as the kernel lists them.
+/// The resident memory of this process's arenas, which are its only mappings that are left out of core dumps and reserve no swap.
 fn smaps_bytes() -> u64 {
     let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let mut ours = false;
-    let mut sum = 0;
+    let (mut kib, mut sum) = (0, 0);
     for line in smaps.lines() {
         if let Some(rss) = line.strip_prefix("Rss:") {
-            let kib: u64 = rss.trim().trim_end_matches(" kB").parse().unwrap();
-            sum += if ours { kib * 1024 } else { 0 };
-        } else if line.contains('-') && !line.contains("kB") {
-            ours = line.contains("memfd:ultrakv-");
+            kib = rss.trim().trim_end_matches(" kB").parse().unwrap();
+        } else if line.starts_with("VmFlags:") && line.contains(" dd") && line.contains(" nr") {
+            sum += kib * 1024;
         }
     }
     sum

@@ -42,6 +42,11 @@ impl Shard {
         self.find_live(key).map(|id| self.listed(id))
     }
 
+    /// How many cached blocks follow this one directly.
+    pub fn children(&self, key: &BlockKey) -> u32 {
+        self.find_live(key).map_or(0, |id| self.forest.children(id))
+    }
+
     pub(super) fn listed(&self, id: BlockId) -> Listed {
         let record = &self.table.records[id.0];
         let parent = self.forest.parent(id);

@@ -235,6 +235,13 @@ impl Shard {
         }
     }
 
+    /// Sets the parent of a reserved block, for writers that reserve a block before its parent is committed.
+    pub fn link(&mut self, reservation: ReservationId, parent: Option<BlockKey>) {
+        if let Some(reservation) = self.reservations.get_mut(reservation) {
+            reservation.block.parent = parent;
+        }
+    }
+
     pub(super) fn commit(&mut self, ticket: Ticket, reservation: ReservationId) -> Effect {
         let Some(reservation) = self.reservations.close(reservation) else {
             return Effect::Refused {

@@ -3,8 +3,8 @@
 //! A service's quota and eviction order come from the cluster's metadata if they are set there, and otherwise from the node's
 //! settings. The shards decide what to evict.
 //!
-//! A quota covers the whole cluster. Since a service's runs are spread over all shards, each node gets a part of the quota and
-//! each shard a part of that. The total never exceeds the quota, but a service with few chains may not reach it. If a shard's
+//! A quota covers the whole cluster. Each node gets an equal part, and placement spreads a service's chains over these parts.
+//! The total does not exceed the quota, but a service with few chains may not reach it. If a node's
 //! part is smaller than a block, no block is kept.
 
 use std::collections::BTreeMap;
@@ -121,17 +121,13 @@ impl Domains {
 }
 
 impl ClusterHandle {
-    /// Into how many parts a quota is cut at most: one for each shard of each node. What is larger than a part is kept nowhere.
+    /// Into how many parts a quota is cut at most: one for each node. What is larger than a part is kept nowhere.
     #[must_use]
     pub fn quota_parts(&self) -> u64 {
         let view = self.inner.directed.consensus.view();
-        let shards = view.members().present();
-        let shards: Vec<u64> = shards
-            .map(|(_, record)| u64::from(record.capacity.shards))
-            .collect();
-        let nodes = u64::try_from(shards.len()).unwrap_or(u64::MAX).max(1);
-        let most = shards.into_iter().max().unwrap_or(1).max(1);
-        nodes.saturating_mul(most)
+        u64::try_from(view.members().present().count())
+            .unwrap_or(u64::MAX)
+            .max(1)
     }
 
     /// What every service may use in the cluster, and uses on this node.

@@ -60,6 +60,15 @@ impl Store {
         block
     }
 
+    /// A block's record, without reading its payload. Blocks.
+    pub fn describe(&self, key: &BlockKey) -> Option<Record> {
+        let state = self.state.lock();
+        let queued = state.queued.get(key).map(|block| block.record);
+        let indexed = state.index.find(key);
+        drop(state);
+        queued.or_else(|| self.read_row(indexed?.0))
+    }
+
     fn read_row(&self, position: Position) -> Option<Record> {
         let (name, mut row) = (File::Index(position.segment).name(), [0; ROW_BYTES]);
         self.storage.read(&name, position.offset(), &mut row).ok()?;

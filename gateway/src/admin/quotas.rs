@@ -124,7 +124,7 @@ pub(crate) fn warn_of_small(state: &AppState) {
     }
 }
 
-/// Refuses a quota of which no shard's part holds a block of the model. Nothing at all is a quota, too.
+/// Refuses a quota of which no node's part holds a block of the model. Nothing at all is a quota, too.
 fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(), Problem> {
     let known = state.settings.services.get(service);
     // Who shares blocks adds up the quotas.
@@ -150,7 +150,7 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
         let least = parts.saturating_mul(block);
         if given.is_some_and(|given| (1..least).contains(&given)) {
             let told = format!(
-                "{field} must be 0 or at least {least}: a block takes {block}, and the quota is split equally among {parts} shards"
+                "{field} must be 0 or at least {least}: a block takes {block}, and the quota is split equally among {parts} nodes"
             );
             return Err(Problem::new(StatusCode::CONFLICT, "quota_too_small", told)
                 .hint("raise the quota to the stated minimum, or run nodes with fewer shards (cache.devices)")

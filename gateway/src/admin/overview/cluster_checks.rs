@@ -95,7 +95,7 @@ fn nothing_stored(sum: &Counters) -> Option<Finding> {
     let advice = if sum.blocks_written == 0 {
         "have the client write the blocks that it computes; check that its token may write, and read its log for errors"
     } else {
-        "raise the budget or the service's quota (`ultrakv quota`) until each shard's part holds a block"
+        "raise the budget or the service's quota (`ultrakv quota`) until each node's part holds a block"
     };
     Some(Finding::problem(
         "caching",

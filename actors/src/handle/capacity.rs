@@ -1,0 +1,44 @@
+//! What a node can hold of one domain, and what it knows of single blocks, for placing chains.
+
+use ultrakv_cache::{BlockKey, Listed};
+
+use super::CacheHandle;
+use crate::clock::Deadline;
+use crate::shard::{Capacity, ShardMsg};
+use crate::{Domain, RequestError};
+
+impl CacheHandle {
+    /// How much the node can hold of a domain's blocks.
+    ///
+    /// # Errors
+    /// When the shard is busy, did not answer in time, or stopped.
+    pub async fn capacity(
+        &self,
+        domain: &Domain,
+        deadline: Deadline,
+    ) -> Result<Capacity, RequestError> {
+        self.ask_blocks(domain.arena, deadline, ShardMsg::Capacity)
+            .await
+    }
+
+    /// A block's place in its chain, if any tier holds it, and the number of its children in host memory. It counts as no use.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::capacity`].
+    pub async fn describe(
+        &self,
+        key: BlockKey,
+        deadline: Deadline,
+    ) -> Result<Option<(Listed, u32)>, RequestError> {
+        let on_gpu = self.inner.gpus.find(&key);
+        if let Some(found) = self.ask_blocks(key, deadline, ShardMsg::Describe).await? {
+            return Ok(Some(found));
+        }
+        let listed = match (on_gpu, self.disk().filter(|disk| disk.find(&key).is_some())) {
+            (Some(block), _) => Some(block.listed(self.block_shard().clock.now())),
+            (None, Some(disk)) => disk.describe(key, deadline).await?,
+            (None, None) => None,
+        };
+        Ok(listed.map(|listed| (listed, 0)))
+    }
+}

@@ -1,0 +1,64 @@
+//! How much a node can hold of one domain's blocks.
+
+use ultrakv_cache::{ArenaId, DomainPlace, EntryOwner, Quota};
+
+use super::budget::Excess;
+use super::state::ShardState;
+
+/// A limit counts as reached this far below where eviction stops, in thousandths.
+const FULL_MARGIN: u16 = 50;
+
+/// The limits on a domain's blocks at one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Capacity {
+    /// Bytes that fit in memory, by the tightest of the budget and the quota, in bytes and in tokens.
+    pub memory_bytes: u64,
+    /// Bytes that the disk tier adds.
+    pub disk_bytes: u64,
+    /// Whether the quota is the tightest limit.
+    pub is_quota: bool,
+    /// Whether new blocks evict others from memory.
+    pub is_full: bool,
+    /// The mean size of its blocks; 0 while there are none.
+    pub block_bytes: u64,
+}
+
+impl ShardState {
+    pub(super) fn capacity(&mut self, arena: ArenaId) -> Capacity {
+        self.learn_quotas();
+        let unlimited = DomainPlace {
+            arena,
+            owner: EntryOwner::default(),
+        };
+        let own = self.quotas.iter().find(|(place, _)| place.arena == arena);
+        let (place, quota) = own.copied().unwrap_or((unlimited, Quota::NONE));
+        let used = self.shard.use_of(&place);
+        let token_bytes = used.block_bytes.checked_div(used.tokens);
+        let in_bytes = |bytes: u64, tokens: Option<u64>| {
+            let by_tokens = tokens
+                .zip(token_bytes)
+                .map(|(tokens, each)| tokens.saturating_mul(each));
+            bytes.min(by_tokens.unwrap_or(u64::MAX))
+        };
+        let by_budget = in_bytes(self.budget.bytes_max, self.budget.tokens_max);
+        let by_quota = in_bytes(quota.bytes_max, quota.tokens_max);
+        let block_bytes = used.block_bytes.checked_div(used.blocks).unwrap_or(0);
+        let level = self.budget.watermark_low.saturating_sub(FULL_MARGIN);
+        let is_quota_used =
+            used.block_bytes + used.entry_bytes + block_bytes > by_quota - by_quota / 10;
+        let disk = self
+            .link
+            .disk
+            .as_ref()
+            .filter(|disk| disk.store().is_writable());
+        Capacity {
+            memory_bytes: by_budget.min(by_quota),
+            disk_bytes: disk.map_or(0, |disk| disk.report().limit_bytes),
+            is_quota: by_quota < by_budget,
+            is_full: is_quota_used
+                || !Excess::above(&self.shard.stats().usage, &self.budget, level).is_none(),
+            block_bytes,
+        }
+    }
+}

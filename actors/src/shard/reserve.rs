@@ -1,0 +1,173 @@
+//! A shard's side of block writes: it reserves the pages of consecutive blocks in one step, and commits them in another.
+
+use ultrakv_cache::{Demotion, Effect, Event, PutRefusal, ReserveBlock, Ticket};
+
+use super::actor::not_an_answer;
+use super::budget::Excess;
+use super::lease::Reservation;
+use super::message::{Commit, Committed, Condition, Reserve, Reserved};
+use super::state::{ShardState, pages};
+use crate::device::Claim;
+
+fn holds(state: &ShardState, condition: Condition) -> bool {
+    match condition {
+        Condition::None => true,
+        Condition::After(ancestor) => {
+            state.shard.contains(&ancestor, state.link.port.clock.now())
+                || Excess::above(&state.shard.stats().usage, &state.budget, 500).is_none()
+                || state.link.gpus.find(&ancestor).is_some()
+        }
+        Condition::OnGpu(key, checksum) => {
+            let found = state.link.gpus.find(&key);
+            found.is_some_and(|found| found.header.checksum == checksum)
+        }
+        Condition::OnDisk(key, checksum) => {
+            let found = state.link.disk.as_ref().and_then(|disk| disk.find(&key));
+            found.is_some_and(|found| found.has_checksum(checksum))
+        }
+    }
+}
+
+/// Reserves pages for the leading blocks of a run. It stops behind one that is not admitted, and before a later one that is refused
+/// or must wait for a demotion, since that may fit once the others are committed. The result is empty if the first must wait.
+pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
+    let mut outcomes = Vec::with_capacity(run.blocks.len());
+    let (mut condition, mut anchor) = (run.condition, None);
+    for block in &run.blocks {
+        // A parent that is only reserved is not in the forest, so the policy weighs the block behind the last one that is.
+        let parent = anchor.unwrap_or(block.parent);
+        let Some(reserved) = try_admit(
+            state,
+            ReserveBlock { parent, ..*block },
+            condition,
+            run.may_wait,
+        ) else {
+            break;
+        };
+        match &reserved {
+            Reserved::Pages(reservation) => {
+                state.shard.link(reservation.id(), block.parent);
+                let now = state.link.port.clock.now();
+                anchor = Some(parent.filter(|parent| state.shard.contains(parent, now)));
+            }
+            Reserved::Known => (anchor, condition) = (None, Condition::None),
+            Reserved::Refused(_) if !outcomes.is_empty() => break,
+            Reserved::NotAdmitted | Reserved::Refused(_) => {}
+        }
+        let is_admitted = matches!(reserved, Reserved::Pages(_));
+        let is_last = matches!(reserved, Reserved::NotAdmitted | Reserved::Refused(_));
+        // A block that moves between tiers was not missed, and a refused one may be retried.
+        if matches!(run.condition, Condition::None | Condition::After(_))
+            && (is_admitted || matches!(reserved, Reserved::NotAdmitted))
+        {
+            state.writes.record(&block.key, is_admitted);
+        }
+        outcomes.push(reserved);
+        if is_last {
+            break;
+        }
+    }
+    outcomes
+}
+
+/// Reserves pages for a new block; `None` if they are free only after a demotion.
+fn try_admit(
+    state: &mut ShardState,
+    block: ReserveBlock,
+    condition: Condition,
+    may_wait: bool,
+) -> Option<Reserved> {
+    let key = block.key;
+    let is_resident = || state.shard.contains(&key, state.link.port.clock.now());
+    if !state.link.arenas.is_open(block.arena) || !holds(state, condition) && !is_resident() {
+        return Some(Reserved::NotAdmitted);
+    }
+    let mut block = Box::new(block);
+    if let Some(disk) = &state.link.disk
+        && let Some(found) = disk.find(&key)
+        && !is_resident()
+    {
+        if !matches!(condition, Condition::OnDisk(..)) {
+            disk.store().touch(&key);
+            return Some(Reserved::Known);
+        }
+        // The time that a promotion waited must not prolong the block's life.
+        block.retain.ttl_ms = disk.ttl_ms(found.expires_unix_ms);
+    }
+    if let Some(found) = state.link.gpus.find(&key)
+        && !is_resident()
+    {
+        match condition {
+            Condition::None | Condition::After(_) => return Some(Reserved::Known),
+            Condition::OnGpu(..) => block.retain.ttl_ms = found.ttl_ms(state.link.port.clock.now()),
+            Condition::OnDisk(..) => {}
+        }
+    }
+    let mode = state.set_demotion(match may_wait {
+        true => Demotion::Always,
+        false => Demotion::Background,
+    });
+    let reserved = reserve(state, |ticket| Event::Reserve { ticket, block });
+    let is_demoting = mode == Demotion::Always && state.shard.demoting_bytes() > 0;
+    let must_wait = is_demoting && matches!(reserved, Reserved::Refused(PutRefusal::NoRoom));
+    (!must_wait).then_some(reserved)
+}
+
+pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reserved {
+    let (reservation, arena, extents) = match state.ask(event) {
+        Effect::Reserved {
+            reservation,
+            arena,
+            extents,
+            ..
+        } => (reservation, arena, extents),
+        Effect::Known { .. } => return Reserved::Known,
+        Effect::NotAdmitted { .. } => return Reserved::NotAdmitted,
+        Effect::Refused { why, .. } => return Reserved::Refused(why),
+        other => not_an_answer(&other),
+    };
+    match state.open(arena) {
+        Ok(region) => {
+            let claim = Claim::write(&region, pages(&extents));
+            let life = std::sync::Arc::clone(&state.life);
+            Reserved::Pages(Reservation::new(reservation, claim, life))
+        }
+        Err(error) => {
+            state
+                .link
+                .port
+                .tier_failed("failed to open an arena", &error);
+            state.feed(Event::Abort { reservation });
+            Reserved::NotAdmitted
+        }
+    }
+}
+
+/// Makes the blocks visible, in order. Those behind one that fails are dropped.
+pub(super) fn commit(state: &mut ShardState, run: Vec<Commit>) -> Vec<Committed> {
+    let mut has_gap = false;
+    let commit = |Commit {
+                      reservation,
+                      checksum,
+                      condition,
+                  }| {
+        // The commit then finds no reservation.
+        if has_gap || !holds(state, condition) {
+            state.feed(Event::Abort { reservation });
+        }
+        state.shard.seal(reservation, checksum);
+        match state.ask(|ticket| Event::Commit {
+            ticket,
+            reservation,
+        }) {
+            Effect::Stored { .. } => Committed::Stored,
+            Effect::Known { .. } => Committed::Known,
+            Effect::Refused { why, .. } => {
+                has_gap = true;
+                Committed::Refused(why)
+            }
+            other => not_an_answer(&other),
+        }
+    };
+    run.into_iter().map(commit).collect()
+}
