@@ -92,6 +92,7 @@ pub mod key;
 pub mod layout;
 mod lease;
 pub mod near;
+pub mod placement;
 pub mod policy;
 pub mod prefetch;
 pub mod quota;

@@ -16,9 +16,9 @@
 //! admission, touch or inheritance, so the search is amortized O(1).
 //!
 //! # Partial chains
-//! A node may hold only some runs of a chain. The first block of a run is then linked to its nearest local ancestor if the writer
-//! knows one, and is a root otherwise. Its true depth is in its [`Facts`]. Nothing else in a policy depends on seeing a whole
-//! chain.
+//! A node may hold only a part of a chain: of one that is larger than a node, or whose blocks are named and so placed by slot. The
+//! first block of that part is linked to its nearest local ancestor if the writer knows one, and is a root otherwise. Its true
+//! depth is in its [`Facts`]. Nothing else in a policy depends on seeing a whole chain.
 //!
 //! # Adding a policy
 //! Implement [`Policy`], describe it in a [`Recipe`], and pass `PolicyKind::of(&RECIPE)` to the shard. See

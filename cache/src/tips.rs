@@ -1,6 +1,6 @@
-//! Tracks chains as they are written, to link each block to its nearest ancestor on the same shard or node.
+//! Tracks chains as they are written, to link each block to its nearest ancestor on the same node.
 //!
-//! Each shard or node evicts independently, leaves first. A block whose parent is elsewhere would be a local root, so the head of
+//! Each node evicts independently, leaves first. A block whose parent is elsewhere would be a local root, so the head of
 //! a long chain, being older than its tail, would be evicted first. Once linked, a block is evicted before its ancestor.
 
 use std::collections::BTreeMap;

@@ -6,6 +6,7 @@
 mod archive;
 mod error;
 mod export;
+mod lineage;
 mod peer;
 mod restore;
 

@@ -8,11 +8,15 @@
 //!                           ▲ corrections                                                     │ holders
 //!   API ──► BlockRouter ────┴─ local cache first ◄────────────────────────────────────────────┘
 //!               └─ Fetcher: one fetch per block, hedged ──BlockRead──► BlockService of a holder
+//!   ChainWriter: surveys a chain, chooses its nodes, copies its head ──Probe, BlockWrite──► BlockService of a peer
 //!   BlockMover: compares own blocks with targets and holders ──BlockWrite──► BlockService of a target
 //! ```
 //!
 //! A block's checksum is verified on arrival, so a corrupt block is never returned. Any doubt is a miss.
 
+mod branch;
+mod chains;
+mod choose;
 mod delete;
 mod direct;
 mod drain;
@@ -21,7 +25,7 @@ mod feed;
 mod fetch;
 mod hedge;
 mod hold;
-mod lineage;
+mod loads;
 mod message;
 mod mover;
 mod options;
@@ -33,12 +37,14 @@ mod reporting;
 mod router;
 mod serve;
 mod shortfall;
+mod survey;
 mod telemetry;
 mod write;
 
 #[cfg(test)]
 mod tests;
 
+pub use chains::{ChainLocation, ChainPart, ChainWriter};
 pub use direct::{Endpoint, Location};
 pub use environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink, SinkError, Standing};
 pub use feed::BlockReports;

@@ -574,6 +574,13 @@ fn block_parts(
         .map_or_else(BlockOptions::default, |member| member.blocks);
     let reports = plan.reports.clone();
     let reports = reports.unwrap_or_else(|| block_reports(node.cache().shards()));
+    if plan
+        .member
+        .as_ref()
+        .is_some_and(|member| member.has_local_socket)
+    {
+        reports.name_machine();
+    }
     // Until the cluster is founded, and where a snapshot is being installed, nothing is listed.
     let nothing = Directory::new(0);
     let consensus = surroundings.consensus.clone();

@@ -1,10 +1,11 @@
-//! A simulated cache: prefix forests and policies with a capacity limit, driven as shards drive them.
+//! A simulated cache: prefix forests and policies with a capacity limit, driven as nodes drive them.
 
 use clap::ValueEnum;
+use ultrakv_cache::placement::{self, Candidate, SHARED_CHILDREN_MIN};
 use ultrakv_cache::policy::{price, victim_sparing};
 use ultrakv_cache::{
     BlockAddress, BlockId, BlockKey, Facts, Forest, Inserted, Newcomer, Now, Policy, PolicyKind,
-    Rank, Setup, Tip, begins_run,
+    Rank, Setup,
 };
 
 use crate::trace::{Request, Trace};
@@ -57,7 +58,7 @@ impl Saved {
 /// A cache of blocks that has no bytes.
 #[derive(Debug)]
 pub struct Cache {
-    shards: Vec<Shard>,
+    nodes: Vec<Node>,
     cost: Cost,
     saved: Saved,
     /// What went, once somebody watches.
@@ -66,25 +67,28 @@ pub struct Cache {
 
 /// A part of the cache that decides alone.
 #[derive(Debug)]
-struct Shard {
+struct Node {
     forest: Forest,
     policy: Box<dyn Policy>,
     capacity: usize,
+    /// Blocks that it was offered.
+    offered: u64,
 }
 
 impl Cache {
-    /// An empty cache for at most `capacity` blocks, in equal parts on so many shards.
-    pub fn new(kind: PolicyKind, setup: &Setup, capacity: usize, shards: u16, cost: Cost) -> Self {
-        let count = usize::from(shards.max(1));
-        let shard = |number: u16| Shard {
+    /// An empty cache for at most `capacity` blocks, in equal parts on so many nodes.
+    pub fn new(kind: PolicyKind, setup: &Setup, capacity: usize, nodes: u16, cost: Cost) -> Self {
+        let count = usize::from(nodes.max(1));
+        let node = |number: u16| Node {
             forest: Forest::new(),
             policy: kind.make(&Setup {
                 seed: setup.seed.wrapping_add(number.into()),
             }),
             capacity: capacity.max(1).saturating_add(number.into()) / count,
+            offered: 0,
         };
         Self {
-            shards: (0..shards.max(1)).map(shard).collect(),
+            nodes: (0..nodes.max(1)).map(node).collect(),
             cost,
             saved: Saved::default(),
             evicted: None,
@@ -98,10 +102,11 @@ impl Cache {
 
     /// Whether a block is there.
     pub fn holds(&self, address: &BlockAddress) -> bool {
-        self.find(address).is_some()
+        let mut nodes = self.nodes.iter();
+        nodes.any(|node| node.forest.find(&address.key).is_some())
     }
 
-    /// Stores one block, where it is worth what has to go for it. Answers whether it is there.
+    /// Stores one block on the first node, where it is worth what has to go for it. Answers whether it is there.
     pub fn bring(
         &mut self,
         trace: &Trace,
@@ -109,22 +114,32 @@ impl Cache {
         parent: Option<&BlockKey>,
         depth: usize,
     ) -> bool {
-        let (at, facts) = (self.place(address), self.facts(trace.block_tokens, depth));
-        let may_follow_another = self.shards.len() > 1 && begins_run(depth);
-        let Some(shard) = self.shards.get_mut(at) else {
+        self.bring_to(0, trace, &address.key, parent, depth)
+    }
+
+    fn bring_to(
+        &mut self,
+        at: usize,
+        trace: &Trace,
+        key: &BlockKey,
+        parent: Option<&BlockKey>,
+        depth: usize,
+    ) -> bool {
+        let facts = self.facts(trace.block_tokens, depth);
+        let Some(node) = self.nodes.get_mut(at) else {
             return false;
         };
-        let parent = parent.and_then(|parent| shard.forest.find(parent));
+        let parent = parent.and_then(|parent| node.forest.find(parent));
         let newcomer = Newcomer {
-            key: &address.key,
+            key,
             parent,
-            is_orphan: depth > 0 && parent.is_none() && !may_follow_another,
+            is_orphan: depth > 0 && parent.is_none(),
             facts,
         };
-        let has_room = shard.forest.find(&address.key).is_some()
-            || shard.make_room(&newcomer, &mut self.saved, &mut self.evicted);
+        let has_room = node.forest.find(key).is_some()
+            || node.make_room(&newcomer, &mut self.saved, &mut self.evicted);
         if has_room {
-            shard.store(&newcomer);
+            node.store(&newcomer);
         }
         has_room
     }
@@ -136,49 +151,73 @@ impl Cache {
 
     /// Serves a request: finds the longest prefix, uses it, stores what is missing.
     pub fn serve(&mut self, trace: &Trace, request: &Request) {
-        let mut chain = Vec::with_capacity(request.blocks.len());
-        let keys = request.blocks.iter();
-        for key in keys.filter_map(|block| trace.keys.get(usize::try_from(*block).ok()?)) {
-            chain.push(BlockAddress::after(&chain, *key));
+        let keys = request
+            .blocks
+            .iter()
+            .filter_map(|block| trace.keys.get(usize::try_from(*block).ok()?));
+        let chain: Vec<&BlockKey> = keys.collect();
+        let prefix = |node: &Node| {
+            chain
+                .iter()
+                .map_while(|key| node.forest.find(key))
+                .enumerate()
+                .last()
+        };
+        let held: Vec<Option<(usize, BlockId)>> = self.nodes.iter().map(prefix).collect();
+        let length = |at: usize| {
+            held.get(at)
+                .copied()
+                .flatten()
+                .map_or(0, |(depth, _)| depth + 1)
+        };
+        // Requests come in at the nodes in turn, and each prefers its own copy.
+        let (count, entry) = (
+            self.nodes.len(),
+            usize::try_from(self.saved.requests).unwrap_or(0),
+        );
+        let holder = (entry + 1..=entry + count)
+            .map(|at| at % count)
+            .max_by_key(|at| length(*at));
+        let (holder, found) = holder.map_or((0, 0), |at| (at, length(at)));
+        self.count(trace.block_tokens, chain.len(), found);
+        if let Some((node, last)) = self.nodes.get_mut(holder).zip(held.get(holder)) {
+            node.policy.begin(Now(request.at_ms));
+            last.iter()
+                .for_each(|(_, id)| node.policy.touch(&node.forest, *id));
         }
-        let found: Vec<_> = chain.iter().map_while(|block| self.find(block)).collect();
-        self.count(trace.block_tokens, chain.len(), found.len());
-        // Requests come in at the shards in turn. Others hear of one only when they have something for it.
-        let door = usize::try_from(self.saved.requests).unwrap_or(0) % self.shards.len();
-        for (at, shard) in self.shards.iter_mut().enumerate() {
-            let mut own = found.iter().filter(|(holder, _)| *holder == at).peekable();
-            if at == door || own.peek().is_some() {
-                shard.policy.begin(Now(request.at_ms));
-            }
-            while let Some((_, id)) = own.next() {
-                if own
-                    .peek()
-                    .is_none_or(|(_, next)| shard.forest.parent(*next) != Some(*id))
-                {
-                    shard.policy.touch(&shard.forest, *id);
-                }
-            }
+        if found == chain.len() {
+            return;
         }
-        let mut tip = Tip::default();
-        for (depth, address) in chain.iter().enumerate() {
-            let at = self.place(address);
-            let is_there = depth < found.len()
-                || self.bring(trace, address, tip.ancestor(&at).as_ref(), depth);
-            tip.push(address.key, Some(at));
-            // One shard knows by itself that nothing leads to the rest; of several, the writer has to.
-            if !is_there && self.shards.len() > 1 {
-                break;
-            }
+        let target = self.place(&held, found);
+        if let Some(node) = self.nodes.get_mut(target) {
+            node.offered += crate::replay::count(chain.len() - length(target));
+        }
+        let parents = std::iter::once(None).chain(chain.iter().copied().map(Some));
+        for (depth, (key, parent)) in chain.iter().zip(parents).enumerate().skip(length(target)) {
+            self.bring_to(target, trace, key, parent, depth);
         }
     }
 
-    fn place(&self, address: &BlockAddress) -> usize {
-        usize::from(address.slot()) % self.shards.len()
-    }
-
-    fn find(&self, address: &BlockAddress) -> Option<(usize, BlockId)> {
-        let at = self.place(address);
-        Some((at, self.shards.get(at)?.forest.find(&address.key)?))
+    /// The node for the blocks behind the `found` ones. `held` is the last block of the chain on each node, with its depth.
+    fn place(&self, held: &[Option<(usize, BlockId)>], found: usize) -> usize {
+        let mut children = 0;
+        let candidates = self.nodes.iter().zip(held).map(|(node, last)| {
+            let share = |blocks| crate::replay::ratio(blocks, crate::replay::count(node.capacity));
+            let lacking = found - last.map_or(0, |(depth, _)| depth + 1);
+            let parent = last.filter(|_| lacking == 0);
+            children = parent
+                .map_or(0, |(_, id)| node.forest.children(id))
+                .max(children);
+            let mut candidate = Candidate::default();
+            candidate.turnover = share(node.offered);
+            candidate.is_full = node.forest.len() >= node.capacity;
+            candidate.holds_parent = parent.is_some();
+            candidate.head_share = share(crate::replay::count(lacking));
+            candidate
+        });
+        let mut candidates: Vec<_> = candidates.enumerate().collect();
+        placement::rank(&mut candidates, children >= SHARED_CHILDREN_MIN);
+        candidates.first().map_or(0, |(at, _)| *at)
     }
 
     fn facts(&self, block_tokens: u32, depth: usize) -> Facts {
@@ -208,7 +247,7 @@ impl Cache {
     }
 }
 
-impl Shard {
+impl Node {
     fn store(&mut self, newcomer: &Newcomer<'_>) {
         let parent = newcomer.parent.map(|id| *self.forest.key(id));
         match self.forest.insert(newcomer.key, parent.as_ref()) {
@@ -281,7 +320,7 @@ mod tests {
             .requests
             .iter()
             .for_each(|request| cache.serve(&trace, request));
-        assert!(cache.shards[0].forest.len() <= capacity);
+        assert!(cache.nodes[0].forest.len() <= capacity);
         *cache.saved()
     }
 
@@ -306,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn chains_behind_one_system_prompt_use_the_room_of_all_shards() {
+    fn chains_behind_one_system_prompt_use_the_room_of_all_nodes() {
         let mut trace = Trace::new("test", 16);
         for _ in 0..=1_200 {
             trace.add_block();

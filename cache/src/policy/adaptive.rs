@@ -17,8 +17,8 @@
 //! 5. The victim has the lowest score among randomly sampled leaves, the leaves that earlier evictions exposed, and the newest;
 //!    ties go to the deepest. Chains are usually evicted whole, so no new sample is taken while a candidate scores as low as the
 //!    last sample's victim. A new block that scores lower still is not admitted.
-//! 6. When a chain's runs are on several shards, a local leaf may have descendants elsewhere, and each shard evicts
-//!    independently. To make all shards evict the same chains, and from the end, such blocks are marked *spread*: depth and turn
+//! 6. When a chain is on several nodes, a local leaf may have descendants elsewhere, and each node evicts
+//!    independently. To make all nodes evict the same chains, and from the end, such blocks are marked *spread*: depth and turn
 //!    do not affect the class, the last block of a run counts as having a child, and blocks nearer the root are worth more.
 //! 7. A *standalone* block has depth 0 and never had a child. It may be any part of a prefix that the client tracks itself, and
 //!    evicting such blocks by score leaves gaps in every prefix. They are therefore evicted in exact LRU order, and only the

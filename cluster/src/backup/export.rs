@@ -3,7 +3,8 @@
 //! All members' blocks are listed first. That finds an unreachable member before a byte is sent, removes duplicates, and puts
 //! parents before their children, which is the order in which a restore can link them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -175,8 +176,7 @@ impl Export {
             }
         }
         let listed = chosen.len();
-        let mut blocks: Vec<Wanted> = chosen.into_values().flatten().collect();
-        blocks.sort_unstable_by_key(|block| (block.record.depth, block.node, block.tag));
+        let blocks = chain_by_chain(chosen.into_values().flatten().collect());
         self.missed_blocks = count(listed - blocks.len());
         self.blocks = blocks.into();
         Ok(())
@@ -316,4 +316,24 @@ fn choose(chosen: &mut Option<Wanted>, node: NodeId, domain: usize, block: &List
             record,
         });
     }
+}
+
+/// Orders blocks depth first, so that parents come before their children and a restore places one chain after the other.
+fn chain_by_chain(mut blocks: Vec<Wanted>) -> Vec<Wanted> {
+    let keys: BTreeSet<[u8; 32]> = blocks.iter().map(|block| block.record.key).collect();
+    blocks.sort_unstable_by_key(|block| Reverse((block.record.depth, block.node, block.tag)));
+    let mut ordered = Vec::with_capacity(blocks.len());
+    let mut children: BTreeMap<Option<[u8; 32]>, Vec<Wanted>> = BTreeMap::new();
+    for block in blocks {
+        let parent = block.record.parent.filter(|parent| keys.contains(parent));
+        children.entry(parent).or_default().push(block);
+    }
+    // The roots come first. Only parents that clients named in a ring can leave more.
+    while let Some((_, mut stack)) = children.pop_first() {
+        while let Some(block) = stack.pop() {
+            stack.extend(children.remove(&Some(block.record.key)).unwrap_or_default());
+            ordered.push(block);
+        }
+    }
+    ordered
 }

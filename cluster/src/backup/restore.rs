@@ -9,6 +9,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{BlockPut, Domain, PutError, Stored};
+use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin};
 use ultrakv_cluster_protocol::metadata::{
     Command, Outcome, PinKey, PinSet, QuotaSet, Sharing, State, TokenSet, View,
@@ -16,8 +17,9 @@ use ultrakv_cluster_protocol::metadata::{
 use ultrakv_cluster_protocol::replica::Key;
 
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
+use super::lineage::Lineage;
 use super::{BackupError, Chunks, RETRY_FOR, Verifier};
-use crate::block::Ack;
+use crate::block::{Ack, ChainWriter};
 use crate::entry::{EntryAck, EntryError};
 use crate::handle::ClusterHandle;
 
@@ -218,6 +220,7 @@ impl ClusterHandle {
         let mut plan = Plan::new(&view, &manifest, service)?;
         let domains = self.restore_metadata(&plan).await?;
         let (mut batch, mut batch_bytes, mut batch_depth) = (Vec::new(), 0, None);
+        let lineage = Lineage::default();
         loop {
             let item = reader.read().await.map_err(incomplete)?;
             let (depth, bytes) = match &item {
@@ -227,19 +230,19 @@ impl ClusterHandle {
             };
             // Parents are stored before their children.
             if depth != batch_depth {
-                self.restore_batch(&domains, &mut batch, &mut plan.report)
+                self.restore_batch((&domains, &lineage), &mut batch, &mut plan.report)
                     .await?;
                 (batch_bytes, batch_depth) = (0, depth);
             }
             batch.push(item);
             batch_bytes += bytes;
             if batch.len() >= BATCH_RECORDS_MAX || batch_bytes >= BATCH_BYTES {
-                self.restore_batch(&domains, &mut batch, &mut plan.report)
+                self.restore_batch((&domains, &lineage), &mut batch, &mut plan.report)
                     .await?;
                 batch_bytes = 0;
             }
         }
-        self.restore_batch(&domains, &mut batch, &mut plan.report)
+        self.restore_batch((&domains, &lineage), &mut batch, &mut plan.report)
             .await?;
         Ok(plan.report)
     }
@@ -284,13 +287,13 @@ impl ClusterHandle {
 
     async fn restore_batch(
         &self,
-        domains: &[Option<Domain>],
+        (domains, lineage): (&[Option<Domain>], &Lineage),
         batch: &mut Vec<Item>,
         report: &mut Restored,
     ) -> Result<(), BackupError> {
         let mut writes = Vec::with_capacity(batch.len());
         for item in batch.drain(..) {
-            writes.push(self.restore_item(domains, item));
+            writes.push(self.restore_item((domains, lineage), item));
         }
         for written in join_all(writes).await {
             match written? {
@@ -306,7 +309,7 @@ impl ClusterHandle {
 
     async fn restore_item(
         &self,
-        domains: &[Option<Domain>],
+        (domains, lineage): (&[Option<Domain>], &Lineage),
         item: Item,
     ) -> Result<Written, BackupError> {
         let (index, expires_unix_ms) = match &item {
@@ -325,7 +328,7 @@ impl ClusterHandle {
                     .await
             }
             Item::Block(block, header, data) => {
-                self.restore_block(domain, block_put(&block, header, data, ttl_ms))
+                self.restore_block(domain, lineage, block_put(&block, header, data, ttl_ms))
                     .await
             }
             Item::Manifest(_) | Item::End => Ok(Written::Skipped),
@@ -367,19 +370,62 @@ impl ClusterHandle {
         }
     }
 
-    async fn restore_block(&self, domain: &Domain, put: BlockPut) -> Result<Written, BackupError> {
-        let (blocks, until) = (&self.inner.blocks, self.clock().deadline(RETRY_FOR));
+    async fn restore_block(
+        &self,
+        domain: &Domain,
+        lineage: &Lineage,
+        put: BlockPut,
+    ) -> Result<Written, BackupError> {
+        let until = self.clock().deadline(RETRY_FOR);
         loop {
-            let write = blocks.put_with(domain, put.clone(), Ack::All, self.step_deadline());
-            let error = match write.await {
-                Ok(Stored::Copies(_) | Stored::Known) => return Ok(Written::Block),
-                Ok(Stored::NotAdmitted) | Err(PutError::Refused(_)) => return Ok(Written::Refused),
+            let error = match self.write_block(domain, lineage, &put).await {
+                Ok((Stored::Copies(_) | Stored::Known, writer)) => {
+                    lineage.add(&put, writer);
+                    return Ok(Written::Block);
+                }
+                Ok((Stored::NotAdmitted, _)) | Err(PutError::Refused(_)) => {
+                    return Ok(Written::Refused);
+                }
                 Err(PutError::Request(error)) => error,
             };
             if !self.may_retry(until).await {
                 return Err(incomplete(error));
             }
         }
+    }
+
+    /// Stores a block behind its parent, or by its slot if it has none. Also returns the writer for its child.
+    async fn write_block(
+        &self,
+        domain: &Domain,
+        lineage: &Lineage,
+        put: &BlockPut,
+    ) -> Result<(Stored, Option<ChainWriter>), PutError> {
+        let (blocks, deadline) = (&self.inner.blocks, self.step_deadline());
+        let mut writer = match lineage.take_writer(put) {
+            Some(writer) => writer,
+            None => match lineage.chain_to(put).as_slice() {
+                [_] => {
+                    return Ok((
+                        blocks
+                            .put_with(domain, put.clone(), Ack::All, deadline)
+                            .await?,
+                        None,
+                    ));
+                }
+                chain => {
+                    let size = (put.header.payload_bytes, Affinity::None);
+                    self.write_chain(domain, (chain, chain.len() - 1), size, deadline)
+                        .await?
+                }
+            },
+        };
+        let stored = writer
+            .put_encoded(std::slice::from_ref(put), deadline)
+            .await?
+            .pop();
+        writer.publish(0, deadline).await;
+        Ok((stored.unwrap_or(Stored::NotAdmitted), Some(writer)))
     }
 }
 

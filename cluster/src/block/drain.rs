@@ -1,4 +1,4 @@
-//! What a drain remembers from one round of the mover to the next.
+//! What a drain remembers from one round of the mover to the next. Other rounds remember their copies only until they end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,10 +35,10 @@ impl Drain {
         }
     }
 
-    /// Whether a node has taken a block, even if it has evicted it since.
-    pub(super) fn was_taken(&self, node: NodeId, key: &BlockKey) -> bool {
-        let keys = self.handed_over.get(&node);
-        keys.is_some_and(|(_, keys)| keys.contains(key))
+    /// The nodes that have taken a block, even if they have evicted it since.
+    pub(super) fn takers(&self, key: &BlockKey) -> impl Iterator<Item = NodeId> {
+        let receivers = self.handed_over.iter();
+        receivers.filter_map(move |(node, (_, keys))| keys.contains(key).then_some(*node))
     }
 
     /// Forgets what a node has taken if it has restarted, or is away and so has no incarnations.
@@ -62,8 +62,8 @@ mod tests {
         let mut drain = Drain::default();
         drain.note(node, key, || boots(1));
         drain.forget(|_| Some(boots(1)));
-        assert!(drain.was_taken(node, &key));
+        assert!(drain.takers(&key).eq([node]));
         drain.forget(|_| Some(boots(2)));
-        assert!(!drain.was_taken(node, &key));
+        assert_eq!(drain.takers(&key).count(), 0);
     }
 }

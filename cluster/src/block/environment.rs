@@ -39,6 +39,16 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// The zone of a node, if it has one.
+    fn zone(&self, _node: NodeId) -> Option<String> {
+        None
+    }
+
+    /// Whether this node can never have peers.
+    fn is_standalone(&self) -> bool {
+        false
+    }
+
     /// Told whenever targets or standings change.
     fn changes(&self) -> watch::Receiver<u64>;
 }

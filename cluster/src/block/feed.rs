@@ -20,7 +20,9 @@ use ultrakv_cluster_protocol::directory::{
 };
 use ultrakv_wire::NodeId;
 
+use super::loads::{Loads, machine_id};
 use super::message::ShardMark;
+use super::recent::RecentWrites;
 use super::telemetry;
 
 /// Sections of one life in one batch.
@@ -57,6 +59,9 @@ pub struct BlockReports {
     full: AtomicBool,
     /// Has a clone for each writer that waits for its block to be listed.
     waiters: Arc<()>,
+    /// Where recent stores went, by their first block, until the directory lists them.
+    pub(super) announced: Mutex<RecentWrites>,
+    pub(super) loads: Mutex<Loads>,
 }
 
 /// One life of a shard.
@@ -119,7 +124,14 @@ impl BlockReports {
             woken: AtomicBool::new(false),
             full: AtomicBool::new(false),
             waiters: Arc::default(),
+            announced: Mutex::default(),
+            loads: Mutex::default(),
         }
+    }
+
+    /// Tells peers from now on which machine this node is on, since clients there reach it through shared memory.
+    pub(crate) fn name_machine(&self) {
+        self.loads.lock().machine = machine_id();
     }
 
     /// With room for so many GPU shards.
@@ -470,7 +482,7 @@ impl BlockReports {
             {
                 let waiting = feed.reporter.waiting();
                 any |= waiting > 0 || !feed.opened || feed.listing.is_some();
-                full |= waiting >= CUT_RECORDS;
+                full |= waiting >= BATCH_RECORDS_MAX.min(SECTIONS_MAX * CUT_RECORDS);
             }
         }
         (any, full)

@@ -13,7 +13,9 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
 use super::environment::Standing;
-use super::message::{ActionRequest, BlockAction, Code, NAMES_MAX, pack_places, pin_number};
+use super::message::{
+    ActionRequest, BlockAction, Code, CodesResponse, NAMES_MAX, pack_places, pin_number,
+};
 use super::router::{BlockRouter, Inner};
 use super::serve::{act_here, held_here};
 use super::write::request_error;
@@ -261,9 +263,13 @@ impl Inner {
                         places: pack_places(named),
                         within_ms: u32::try_from(within).unwrap_or(u32::MAX),
                     };
-                    let asked =
-                        self.writer
-                            .codes(node, Kind::BlockAsk, &ask, Bytes::new(), deadline);
+                    let asked = self.writer.call::<CodesResponse>(
+                        node,
+                        Kind::BlockAsk,
+                        &ask,
+                        Bytes::new(),
+                        deadline,
+                    );
                     let codes = match asked.await {
                         Ok(answer) => Code::unpack(&answer.codes, places.len())
                             .map_err(|_| RequestError::Stopped),

@@ -9,6 +9,9 @@ use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use ultrakv_actors::{BlockPut, BootId, DomainTag};
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, HEADER_BYTES, Pin};
+use ultrakv_wire::NodeId;
+
+use super::loads::Load;
 
 /// Blocks that one frame may name, whatever its sender wishes: with 150 bytes each a header stays under 256 KiB.
 pub(super) const NAMES_MAX: usize = 1_024;
@@ -118,7 +121,7 @@ pub(super) struct CodesResponse {
 }
 
 /// An operation on blocks at their holder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum BlockAction {
     /// Drop them.
     Remove,
@@ -128,6 +131,25 @@ pub(super) enum BlockAction {
     Lease(u32),
     /// They are expected to be used in so many milliseconds.
     Expect(u64),
+    /// Describe them with a [`ProbeResponse`]. A node of an earlier release refuses this.
+    Probe {
+        /// Announces that the first of them is being stored on this node.
+        stored_at: Option<NodeId>,
+        /// The sender's.
+        turnover: f64,
+    },
+}
+
+/// What a node knows of some consecutive blocks of a chain.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct ProbeResponse {
+    /// For each block, 1 if the node holds it and otherwise 0.
+    pub(super) held: Packed,
+    /// The number of children of the last one that it holds.
+    pub(super) children: u32,
+    /// The blocks that were announced to it, by index, and where they are stored.
+    pub(super) announced: Vec<(u16, NodeId)>,
+    pub(super) load: Load,
 }
 
 /// A request to apply a [`BlockAction`] to blocks.
@@ -182,6 +204,11 @@ impl Code {
         Self::Unsure,
         Self::Quota,
     ];
+
+    /// Whether the node has the block now.
+    pub(super) const fn is_stored(&self) -> bool {
+        matches!(self, Self::Done | Self::Known)
+    }
 
     fn number(self) -> u8 {
         let place = Self::ALL.iter().position(|code| *code == self);

@@ -5,17 +5,21 @@
 //! holders, the first by target order and id makes the copy. No progress is stored: a restarted mover finds the remaining work,
 //! wherever it was stopped.
 //!
-//! - **Moves**: if the first target of a block's slot lacks the block, it gets a copy. The old copy stays until it is evicted.
-//!   While that target is away, no other node replaces it, until it counts as lost.
+//! - **Moves**: if the first target of a named block's slot lacks it, it gets a copy. The old copy stays until it is evicted.
+//!   While that target is away, no other node replaces it, until it counts as lost. Chains do not move with slots.
 //! - **Repair**: if a block has fewer live holders than the configured copies, further targets get one. A node that is down
 //!   counts as a holder for a while, since most come back. All blocks are repaired, not only hot ones, because the copy count is
 //!   a guarantee and future reads are unknown. With one copy configured, there is nothing to repair.
 //! - **Drain**: every block is handed once to a node that stays in the cluster, which may then evict it.
 //!
+//! A chain is copied whole: a block goes to the nodes that have its parent, behind any ancestors that those lack.
+//!
 //! Blocks that are only on disk are cold, and copying them would push out warmer ones again and again. Only a drain copies them,
 //! once.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod plan;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +30,11 @@ use tokio::sync::watch;
 use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, DomainTag, RequestError};
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed};
-use ultrakv_cluster_protocol::directory::{DirectoryKey, Place, Tier};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Limits;
 
 use super::drain::Drain;
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, Standing};
-use super::lineage::Waiting;
 use super::message::{Code, NAMES_MAX};
 use super::options::BlockOptions;
 use super::progress::Progress;
@@ -81,7 +83,8 @@ struct Inner {
 struct Round {
     /// The shard and its next page, if there is one; none between rounds.
     at: Option<(usize, Option<u32>)>,
-    waiting: Waiting,
+    /// Copies that are planned, parents first. They stay until they were sent, so that a mover that dies meanwhile misses none.
+    planned: VecDeque<(NodeId, Listed)>,
     /// What the layout said at the last beginning.
     seen: Option<u64>,
     again_at: Option<Now>,
@@ -144,15 +147,6 @@ impl CopyResults {
 struct View {
     is_draining: bool,
     lost: BTreeSet<NodeId>,
-}
-
-/// What a look at one block says.
-enum Verdict {
-    Fine,
-    /// It should be copied to these nodes.
-    Copy(Vec<NodeId>),
-    /// It should be elsewhere, and there is nowhere to copy it just now.
-    Stuck,
 }
 
 impl BlockMover {
@@ -251,9 +245,12 @@ impl Inner {
         round.seen = Some(revision);
         round.again_at = None;
         round.at = Some((0, Some(0)));
-        round.waiting = Waiting::default();
+        round.planned.clear();
         let boots = |node| (!self.is_away(node)).then(|| parts.layout.shard_boots(node));
         round.drain.forget(boots);
+        if !is_draining {
+            round.drain = Drain::default();
+        }
         round.began_at = now;
         round.is_for_drain = is_draining;
         (round.copied, round.unwanted) = (0, 0);
@@ -307,11 +304,15 @@ impl Inner {
         let is_draining = self.progress.borrow().is_draining;
         let lost = self.round.lock().lost.clone();
         let view = View { is_draining, lost };
-        let Some((blocks, next)) = self.next_page(shard, from, &view).await else {
-            return Some(Duration::from_millis(self.parts.options.move_tick_ms));
-        };
-        let looked = u64::try_from(blocks.len()).unwrap_or(0);
-        let bytes = self.page(&blocks, &view).await;
+        let (mut looked, mut next) = (0, from);
+        let is_planned = !self.round.lock().planned.is_empty();
+        if let Some(from) = from.filter(|_| !is_planned) {
+            let Some(planned) = self.plan_page(shard, from, &view).await else {
+                return Some(Duration::from_millis(self.parts.options.move_tick_ms));
+            };
+            (looked, next) = planned;
+        }
+        let (copies, bytes) = self.send_planned().await;
         self.progress
             .send_modify(|progress| progress.done_blocks += looked);
         let progress = *self.progress.borrow();
@@ -326,8 +327,9 @@ impl Inner {
         round.ready_at = self.ready_at(bytes, now);
         // An order came in between: the round begins again.
         round.at.filter(|at| *at == (shard, from))?;
-        round.waiting.done(&blocks);
-        round.at = if next.is_some() || !round.waiting.is_empty() {
+        let copies = copies.min(round.planned.len());
+        round.planned.drain(..copies);
+        round.at = if next.is_some() || !round.planned.is_empty() {
             Some((shard, next))
         } else {
             let with_other_tiers = round.is_for_drain && !round.drain.is_copied;
@@ -343,29 +345,31 @@ impl Inner {
         ))
     }
 
-    /// The blocks whose turn it is, and where the shard's list goes on; none while the shard is too busy to tell.
-    async fn next_page(
-        &self,
-        shard: usize,
-        from: Option<u32>,
-        view: &View,
-    ) -> Option<(Vec<Listed>, Option<u32>)> {
-        let Some(from) = from else {
-            return Some((self.round.lock().waiting.first(PAGE_BLOCKS), None));
-        };
+    /// Plans the copies of one page. Returns how many blocks it had and where the list goes on; none while the shard is too busy.
+    async fn plan_page(&self, shard: usize, from: u32, view: &View) -> Option<(u64, Option<u32>)> {
         let (cache, deadline) = (&self.parts.cache, self.parts.clock.deadline(STEP));
-        match cache.list_blocks(shard, from, PAGE_BLOCKS, deadline).await {
-            Ok(page) => {
-                let is_to_copy =
-                    |listed: &Listed| matches!(self.look(listed, view), Verdict::Copy(_));
-                let blocks = self.round.lock().waiting.sift(page.blocks, is_to_copy);
-                Some((blocks, page.next))
+        let planned = async {
+            let page = cache
+                .list_blocks(shard, from, PAGE_BLOCKS, deadline)
+                .await?;
+            let looked = u64::try_from(page.blocks.len()).unwrap_or(0);
+            Ok((self.plan(page.blocks, view).await?, looked, page.next))
+        };
+        match planned.await {
+            Ok((plan, looked, next)) => {
+                self.fail(plan.stuck);
+                self.progress
+                    .send_modify(|progress| progress.stranded_blocks += plan.stranded);
+                let mut round = self.round.lock();
+                round.unwanted += plan.unlisted;
+                round.planned = plan.copies.into();
+                Some((looked, next))
             }
             Err(RequestError::Busy | RequestError::Deadline) => None,
             // A shard that is being restarted has nothing; its next life is looked at by the next round.
             Err(RequestError::Stopped) => {
                 self.fail(1);
-                Some((Vec::new(), None))
+                Some((0, None))
             }
         }
     }
@@ -394,50 +398,26 @@ impl Inner {
         }
     }
 
-    /// Copies what has to be copied of some blocks; gives the bytes sent.
-    async fn page(&self, blocks: &[Listed], view: &View) -> u64 {
+    /// Sends the next planned copies; gives how many they were, and the bytes sent.
+    async fn send_planned(&self) -> (usize, u64) {
+        let next: Vec<(NodeId, Listed)> = {
+            let round = self.round.lock();
+            round
+                .planned
+                .iter()
+                .zip(0..PAGE_BLOCKS)
+                .map(|(copy, _)| *copy)
+                .collect()
+        };
         let mut copies: BTreeMap<(NodeId, DomainTag), Vec<Copy>> = BTreeMap::new();
-        let (mut stranded, mut stuck, mut copied, mut unlisted) = (0, 0, 0, 0);
-        for &listed in blocks {
-            let mut nodes = match self.look(&listed, view) {
-                Verdict::Fine => continue,
-                Verdict::Stuck => {
-                    stuck += 1;
-                    continue;
-                }
-                Verdict::Copy(nodes) => nodes,
-            };
-            if view.is_draining {
-                nodes.retain(|node| !self.round.lock().drain.was_taken(*node, &listed.key));
-            }
-            if nodes.is_empty() {
-                // Evicted there, or not reported yet.
-                unlisted += 1;
-                continue;
-            }
-            let tag = self.parts.arenas.tag(listed.arena);
-            let fits = listed.payload_bytes <= u64::from(Limits::BULK.payload_bytes_max);
-            let (Some(run), Some(tag), true) = (listed.run, tag, fits) else {
-                stranded += 1;
-                continue;
-            };
-            copied += 1;
-            for node in nodes {
-                let copy = Copy {
-                    tag,
-                    arena: listed.arena,
-                    address: BlockAddress {
-                        key: listed.key,
-                        run,
-                    },
-                    listed,
-                };
-                copies.entry((node, tag)).or_default().push(copy);
+        let mut keys = BTreeSet::new();
+        for &(node, listed) in &next {
+            if let Some(copy) = self.copy_of(listed) {
+                keys.insert(listed.key);
+                copies.entry((node, copy.tag)).or_default().push(copy);
             }
         }
-        self.progress
-            .send_modify(|progress| progress.stranded_blocks += stranded);
-        self.fail(stuck);
+        let copied = u64::try_from(keys.len()).unwrap_or(0);
         let mut fates = CopyResults::default();
         for ((node, _), copies) in copies {
             for frame in self.frames(copies) {
@@ -451,81 +431,34 @@ impl Inner {
         // A directory that is full never lists what the other side has: that is believed as a refusal is, the second time.
         let known = u64::try_from(fates.known.len()).unwrap_or(0);
         round.copied += copied - unwanted - known;
-        round.unwanted += unwanted + known + unlisted;
+        round.unwanted += unwanted + known;
         round.lacks.add(fates.lacks);
-        for (node, key) in fates.taken.into_iter().filter(|_| view.is_draining) {
+        for (node, key) in fates.taken {
             let boots = || self.parts.layout.shard_boots(node);
             round.drain.note(node, key, boots);
         }
         drop(round);
-        fates.sent_bytes
+        (next.len(), fates.sent_bytes)
+    }
+
+    /// A block as it is sent; none if it cannot be.
+    fn copy_of(&self, listed: Listed) -> Option<Copy> {
+        let fits = listed.payload_bytes <= u64::from(Limits::BULK.payload_bytes_max);
+        Some(Copy {
+            tag: self.parts.arenas.tag(listed.arena).filter(|_| fits)?,
+            arena: listed.arena,
+            address: BlockAddress {
+                key: listed.key,
+                run: listed.run?,
+            },
+            listed,
+        })
     }
 
     fn fail(&self, blocks: u64) {
         if blocks > 0 {
             self.progress
                 .send_modify(|progress| progress.left_blocks += blocks);
-        }
-    }
-
-    /// Whether a block is where it should be, and if not, what this node does about it.
-    fn look(&self, listed: &Listed, view: &View) -> Verdict {
-        let parts = &self.parts;
-        let me = parts.me;
-        let standing = |node: &NodeId| parts.layout.standing(*node);
-        let is_leaving =
-            |node: &NodeId| *node == me && view.is_draining || standing(node) == Standing::Draining;
-        let is_down = |node: &NodeId| standing(node) == Standing::Down;
-        let place = Place {
-            slot: listed.slot,
-            key: DirectoryKey::of(&listed.key),
-        };
-        let holders = (parts.directory)().holders(place);
-        let in_memory = holders
-            .iter()
-            .filter(|holder| !matches!(holder.form.tier(), Tier::Disk | Tier::Device));
-        let copiers: BTreeSet<NodeId> = in_memory
-            .map(|holder| holder.life.node)
-            .chain([me])
-            .collect();
-        let holders = holders.into_iter().map(|holder| holder.life.node);
-        let mut holders: BTreeSet<NodeId> =
-            holders.filter(|node| !view.lost.contains(node)).collect();
-        holders.insert(me);
-
-        let mut wanted = parts.layout.targets(listed.slot);
-        let rank = |node: &NodeId| {
-            let place = wanted.iter().position(|target| target == node);
-            (is_leaving(node), place.unwrap_or(usize::MAX), *node)
-        };
-        // Of those that hold it and can copy it, one does: who stays before who leaves, targets first.
-        let able = holders.intersection(&copiers).filter(|node| !is_down(node));
-        let is_mine = able.min_by_key(|node| rank(node)) == Some(&me);
-        // While a node is down and not yet lost, it may come back with its copy.
-        let held = holders.iter().filter(|node| !is_leaving(node)).count();
-        let is_alone = held == 0;
-        if !is_mine && !is_alone {
-            return Verdict::Fine;
-        }
-        wanted.retain(|node| !is_leaving(node) && !view.lost.contains(node));
-        let owner = wanted.first().copied();
-        wanted.retain(|node| !holders.contains(node) && !self.is_away(*node));
-        // Where it belongs now it gets a copy even when there are enough.
-        let mut copies: Vec<NodeId> = owner
-            .into_iter()
-            .filter(|node| wanted.contains(node))
-            .collect();
-        wanted.retain(|node| Some(*node) != owner);
-        let lacking = parts
-            .options
-            .copies
-            .max(1)
-            .saturating_sub(held + copies.len());
-        copies.extend(wanted.into_iter().take(lacking));
-        match copies.is_empty() {
-            true if is_alone => Verdict::Stuck,
-            true => Verdict::Fine,
-            false => Verdict::Copy(copies),
         }
     }
 

@@ -20,8 +20,8 @@ use super::telemetry;
 const TICK: Duration = Duration::from_millis(100);
 /// Each batch is a Raft commit, which costs every node a flush. So many batches may follow each other quickly, and each tick
 /// allows some more. Beyond that, changes wait longer for company, unless a writer waits for them.
-const QUICK_BATCHES_MAX: u32 = 32;
-const QUICK_BATCHES_A_TICK: u32 = 2;
+const QUICK_BATCHES_MAX: u32 = 4;
+const QUICK_BATCHES_A_TICK: u32 = 1;
 const LOADED_PAUSE_FACTOR: u32 = 10;
 /// Time that a batch may take until its fate counts as unknown.
 const PROPOSE: Duration = Duration::from_secs(10);
@@ -206,7 +206,9 @@ impl Actor for DirectoryReporting {
             ReportingMsg::Paged => self.cut(&myself, state),
             ReportingMsg::Tick => {
                 state.excess = state.excess.saturating_sub(QUICK_BATCHES_A_TICK);
-                self.cut(&myself, state);
+                if !state.is_due {
+                    self.cut(&myself, state);
+                }
                 myself.send_after(TICK, || ReportingMsg::Tick);
             }
         }

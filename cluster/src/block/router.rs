@@ -211,11 +211,14 @@ impl BlockRouter {
         deadline: Deadline,
     ) -> Result<Vec<LeasedBlock>, RequestError> {
         let inner = &self.inner;
-        // All of the chain at once, so that each shard here counts one use.
+        // All of the chain at once, so that it counts as one use.
         let mut blocks = inner.parts.cache.get(domain, chain, deadline).await?;
         let here = blocks.iter().take_while(|block| block.is_some()).count();
-        let listed = inner.listed(chain.get(here..).unwrap_or_default());
-        blocks.truncate(here + listed);
+        let mut end = here;
+        if here < chain.len() && !inner.is_alone() {
+            end = inner.survey(domain, chain, here, deadline).await?.end;
+        }
+        blocks.truncate(end);
         let wants = inner.wants(chain, &blocks);
         inner.tell_demand(domain, chain, (&blocks, &wants), Order::Chain);
         let found = inner.fill(domain, chain, (Order::Chain, deadline), (blocks, wants));
@@ -236,7 +239,7 @@ impl BlockRouter {
         self.put_with(domain, put, Ack::default(), deadline).await
     }
 
-    /// Stores a block at the nodes that its slot is for, and answers as asked.
+    /// Stores a block at the nodes that its slot is for, and answers as asked. For chains, see [`super::ChainWriter`].
     ///
     /// `Copies` says in how many places it is when this returns.
     ///
@@ -310,6 +313,15 @@ impl Inner {
                     .any(|holder| self.is_there(holder.life.node))
         });
         blocks + known.count()
+    }
+
+    /// Whether this is a standalone node.
+    pub(super) fn is_alone(&self) -> bool {
+        self.parts.layout.is_standalone()
+    }
+
+    pub(super) fn is_writable(&self, node: NodeId) -> bool {
+        self.parts.layout.standing(node) == Standing::Up
     }
 
     pub(super) fn is_there(&self, node: NodeId) -> bool {

@@ -22,11 +22,12 @@ use super::environment::{BlockArenas, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::message::{
     ActionRequest, BlockAction, BlockReadRequest, BlockReadResponse, BlockWriteRequest, Code,
-    CodesResponse, Found, Unreadable, pack_found, pin_of, unpack_brought, unpack_places,
+    CodesResponse, Found, Packed, ProbeResponse, Unreadable, pack_found, pin_of, unpack_brought,
+    unpack_places,
 };
 use super::options::BlockOptions;
 use super::telemetry;
-use super::write::committed;
+use super::write::{committed, count_offered};
 
 /// Peers whose requests are counted at one time; those that ask nothing are forgotten first.
 const PEERS_MAX: usize = 256;
@@ -250,6 +251,7 @@ impl Inner {
         let encoding = <[u8; 6]>::try_from(&*header.encoding.0).ok();
         let encoding = encoding.and_then(Encoding::unpack).unwrap_or_default();
         let domain = domain_of(header.domain, arena).for_made(encoding);
+        count_offered((&self.cache, &self.reports), &domain, &blocks, deadline).await;
         let mut codes = Vec::with_capacity(blocks.len());
         // In order, so that a parent that comes along is here before its child.
         for put in blocks {
@@ -277,9 +279,50 @@ impl Inner {
             return answer_codes(&vec![Code::Absent; addresses.len()]);
         };
         let domain = domain_of(header.domain, arena);
+        if let BlockAction::Probe {
+            stored_at,
+            turnover,
+        } = header.act
+        {
+            if let Some((node, first)) = stored_at.zip(addresses.first()) {
+                self.reports.announced.lock().note(first.key, node);
+            }
+            let response = self.probe(&domain, &addresses, turnover, deadline).await;
+            let response = response.map_err(|error| busy(&error.to_string()))?;
+            return Parcel::new(Kind::Answer, &response, Bytes::new()).map_err(unreadable);
+        }
         let done = act_here(&self.cache, &domain, header.act, &addresses, deadline).await;
         let codes = done.unwrap_or_else(|_| vec![Code::Unsure; addresses.len()]);
         answer_codes(&codes)
+    }
+
+    async fn probe(
+        &self,
+        domain: &Domain,
+        addresses: &[ultrakv_cache::BlockAddress],
+        turnover: f64,
+        deadline: Deadline,
+    ) -> Result<ProbeResponse, RequestError> {
+        let held = self.cache.contains(addresses, deadline).await?;
+        let children = match addresses.iter().zip(&held).rfind(|(_, is_held)| **is_held) {
+            Some((last, _)) => self.cache.describe(last.key, deadline).await?,
+            None => None,
+        };
+        let capacity = self.cache.capacity(domain, deadline).await?;
+        let mut loads = self.reports.loads.lock();
+        loads.catch_up(domain, &capacity, turnover);
+        let load = loads.own(domain, &capacity, 0);
+        drop(loads);
+        let known = self.reports.announced.lock();
+        let announced = (0..)
+            .zip(addresses)
+            .filter_map(|(index, address)| Some((index, known.node(&address.key)?)));
+        Ok(ProbeResponse {
+            held: Packed(held.into_iter().map(u8::from).collect()),
+            children: children.map_or(0, |(_, children)| children),
+            announced: announced.collect(),
+            load,
+        })
     }
 }
 
@@ -337,7 +380,7 @@ pub(super) async fn act_here(
             let outcomes = cache.pin(domain, &theirs, pin, deadline).await?;
             outcomes.into_iter().map(code_of_pin).collect()
         }
-        BlockAction::Lease(_) | BlockAction::Expect(_) => Vec::new(),
+        BlockAction::Lease(_) | BlockAction::Expect(_) | BlockAction::Probe { .. } => Vec::new(),
     }
     .into_iter();
     let code = |is_found: bool| match is_found {

@@ -14,6 +14,8 @@ pub(super) const HEDGED: &str = "ultrakv_remote_reads_hedged_total";
 pub(super) const SHARED: &str = "ultrakv_remote_reads_shared_total";
 /// Counter: blocks copied here at their second fetch.
 pub(super) const COPIED: &str = "ultrakv_remote_blocks_copied_total";
+/// Counter: blocks copied to the node of a new branch.
+pub(super) const HEADS_COPIED: &str = "ultrakv_head_blocks_copied_total";
 /// Counter: records of the directory found wrong.
 pub(super) const CORRECTIONS: &str = "ultrakv_directory_corrections_total";
 /// Counter: changes that the directory was not told of, for want of room.

@@ -1,5 +1,6 @@
 //! Tests of blocks on three real nodes, with channels in place of the network and a list in place of the Raft log.
 
+mod chains;
 mod encoded;
 mod golden;
 mod holds;

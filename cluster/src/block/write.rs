@@ -145,7 +145,37 @@ impl Writer {
         self.brought.lock().node(key)
     }
 
-    /// Writes to one node, this one or another. Another one leaves enough time to store the block here instead.
+    /// Notes that another node holds a block, which the directory may not list yet.
+    pub(super) fn note_brought(&self, key: BlockKey, node: NodeId) {
+        self.brought.lock().note(key, node);
+    }
+
+    /// Sends a client's blocks to another node, and leaves enough time to store them here instead.
+    pub(super) async fn bring(
+        &self,
+        node: NodeId,
+        domain: &Domain,
+        blocks: &[BlockPut],
+        is_committed: bool,
+        deadline: Deadline,
+    ) -> Result<Vec<Code>, PeerError> {
+        let left = self.clock.remaining(deadline) * 3 / 4;
+        let bytes: u64 = blocks.iter().map(|put| put.header.payload_bytes).sum();
+        let most =
+            Duration::from_millis(self.options.write_ms_max + bytes / SLOW_LINK_BYTES_PER_MS);
+        let soon = self.clock.deadline(left.min(most));
+        let codes = self.send(node, domain, blocks, is_committed, soon).await?;
+        for (put, _) in blocks
+            .iter()
+            .zip(&codes)
+            .filter(|(_, code)| code.is_stored())
+        {
+            self.note_brought(put.address.key, node);
+        }
+        Ok(codes)
+    }
+
+    /// Writes to one node, this one or another.
     fn write(
         &self,
         node: NodeId,
@@ -155,7 +185,6 @@ impl Writer {
         deadline: Deadline,
     ) -> BoxFuture<'static, Written> {
         let writer = self.clone();
-        let key = put.address.key;
         let is_committed = ack == Ack::Committed;
         Box::pin(async move {
             let (code, error) = if node == writer.me {
@@ -163,20 +192,11 @@ impl Writer {
                     .write_here(&domain, put, is_committed, deadline)
                     .await
             } else {
-                let left = writer.clock.remaining(deadline) * 3 / 4;
-                let transfer_ms = put.header.payload_bytes / SLOW_LINK_BYTES_PER_MS;
-                let most = Duration::from_millis(writer.options.write_ms_max + transfer_ms);
-                let soon = writer.clock.deadline(left.min(most));
-                let puts = [put];
-                let sent = writer.send(node, &domain, &puts, is_committed, soon);
-                match sent.await {
-                    Ok(codes) => {
-                        let code = codes.first().copied().unwrap_or(Code::Unsure);
-                        if matches!(code, Code::Done | Code::Known) {
-                            writer.brought.lock().note(key, node);
-                        }
-                        (code, None)
-                    }
+                match writer
+                    .bring(node, &domain, &[put], is_committed, deadline)
+                    .await
+                {
+                    Ok(codes) => (codes.first().copied().unwrap_or(Code::Unsure), None),
                     Err(error) => (Code::Unsure, Some(request_error(&error))),
                 }
             };
@@ -236,20 +256,20 @@ impl Writer {
                 })?
             }
         };
-        let codes = self.codes(node, Kind::BlockWrite, &ask, payload, deadline);
-        let codes = codes.await?;
+        let codes = self.call(node, Kind::BlockWrite, &ask, payload, deadline);
+        let codes: CodesResponse = codes.await?;
         Code::unpack(&codes.codes, blocks.len()).map_err(|_| PeerError::Deadline { peer: node })
     }
 
-    /// Asks another node something that is answered with a code a block.
-    pub(super) async fn codes(
+    /// Sends another node a request whose response has no payload.
+    pub(super) async fn call<R: serde::de::DeserializeOwned>(
         &self,
         node: NodeId,
         kind: Kind,
         ask: &impl serde::Serialize,
         payload: Bytes,
         deadline: Deadline,
-    ) -> Result<CodesResponse, PeerError> {
+    ) -> Result<R, PeerError> {
         let protocol = |error| PeerError::Protocol { peer: node, error };
         let parcel = Parcel::new(kind, ask, payload).map_err(protocol)?;
         let wait = self.clock.remaining(deadline);
@@ -257,6 +277,20 @@ impl Writer {
         let _turn = turn.map_err(|_| PeerError::Busy { peer: node })?;
         let answer = self.callers.call(node, parcel, deadline).await?;
         answer.header().map_err(protocol)
+    }
+}
+
+/// Adds blocks that this node was offered to its load.
+pub(super) async fn count_offered(
+    (cache, reports): (&CacheHandle, &BlockReports),
+    domain: &Domain,
+    blocks: &[BlockPut],
+    deadline: Deadline,
+) {
+    // A load that is not counted only misplaces a later branch.
+    if let Ok(capacity) = cache.capacity(domain, deadline).await {
+        let bytes = blocks.iter().map(|put| put.header.payload_bytes).sum();
+        reports.loads.lock().own(domain, &capacity, bytes);
     }
 }
 

@@ -77,6 +77,15 @@ impl BlockLayout for ClusterView {
         record.flat_map(|it| it.shards.values().copied()).collect()
     }
 
+    fn zone(&self, node: NodeId) -> Option<String> {
+        let zone = self.consensus.view().members().get(node)?.zone.clone();
+        Some(zone).filter(|zone| !zone.is_empty())
+    }
+
+    fn is_standalone(&self) -> bool {
+        self.lanes.is_none()
+    }
+
     fn changes(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }

@@ -54,6 +54,8 @@ pub struct MemberPlan {
     pub(crate) directory_bytes_max: u64,
     /// Whether members keep blocks on disk, even if this one's disk tier could not be opened.
     pub(crate) is_persistent: bool,
+    /// Whether clients on its machine reach it through a Unix socket.
+    pub(crate) has_local_socket: bool,
 }
 
 impl ClusterPlan {
@@ -92,6 +94,7 @@ impl ClusterPlan {
                 _ => bound.to_string(),
             };
             member.client_address = settings.binary.advertise.clone().unwrap_or(own);
+            member.has_local_socket = settings.binary.local;
         }
         self
     }
@@ -154,5 +157,6 @@ fn member(settings: &ClusterSettings, data: PathBuf, is_persistent: bool) -> Opt
         },
         directory_bytes_max: settings.directory_bytes_max,
         is_persistent,
+        has_local_socket: false,
     })
 }

@@ -166,6 +166,7 @@ fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
     let any_port = "127.0.0.1:0".parse().unwrap();
     MemberPlan {
         is_persistent: false,
+        has_local_socket: false,
         certs: home.join("certs"),
         data: home.join(data),
         bind: any_port,

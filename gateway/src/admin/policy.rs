@@ -91,6 +91,7 @@ async fn policy(
 }
 
 /// Explains the eviction status of a block or an entry: its class, its score, the score's inputs, and whether it is evictable.
+/// For a block it also lists the nodes that hold its chain.
 ///
 /// `key` is either a block's key (64 hexadecimal digits, as listed by `/v1/policy`) or the name of a service's block or entry. If
 /// both have that name, the block is used. An entry is found on any node, but only its class is reported, and the lookup counts
@@ -198,10 +199,13 @@ async fn explain_block(
     key: BlockKey,
     deadline: Deadline,
 ) -> Result<Option<StandingAnswer>, Problem> {
-    let found = state.cluster.explain(key, deadline).await?;
-    Ok(found.map(|(shard, standing)| {
-        StandingAnswer::of_block(&ArenaServices::of(&state.cluster), shard, &standing)
-    }))
+    let Some((shard, standing)) = state.cluster.explain(key, deadline).await? else {
+        return Ok(None);
+    };
+    let mut answer = StandingAnswer::of_block(&ArenaServices::of(&state.cluster), shard, &standing);
+    let parts = state.cluster.chain_parts(key, deadline).await?;
+    answer.chain = parts.into_iter().map(Into::into).collect();
+    Ok(Some(answer))
 }
 
 fn nothing(service: &str, kind: Option<Kind>) -> Problem {

@@ -55,8 +55,8 @@ pub struct ReplayArgs {
         default_value = "1%,2.5%,5%,10%"
     )]
     pub capacities: Vec<Capacity>,
-    /// The number of shards that share the capacity, as in a cluster: each holds runs of chains and evicts independently.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    /// The number of nodes that share the capacity: chains are placed by branch, and each node evicts independently.
+    #[arg(long, visible_alias = "nodes", value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub shards: u16,
     /// The cost model: `blocks` weighs all blocks equally, `flops` weighs each by its recompute cost.
     #[arg(long, value_enum, default_value_t)]

@@ -167,6 +167,18 @@ fn standing(told: &Value) -> Vec<Vec<String>> {
         let value = told.get(name).filter(|value| !value.is_null());
         rows.extend(value.map(|value| row(name, text(Some(value)))));
     }
+    rows.extend(list(told, "chain").map(|part| {
+        let field = |name: &str| text(part.get(name));
+        row(
+            "chain",
+            format!(
+                "{} blocks on {} ({})",
+                field("blocks"),
+                field("node"),
+                field("node_id")
+            ),
+        )
+    }));
     rows
 }
 

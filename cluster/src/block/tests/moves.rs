@@ -4,7 +4,7 @@ use ultrakv_cache::{DomainPlace, EntryOwner, Quota};
 
 use super::*;
 
-async fn until_drained(rig: &Rig, at: usize) {
+pub(super) async fn until_drained(rig: &Rig, at: usize) {
     let mut changes = rig.members[at].mover.changes();
     let drained = changes.wait_for(|progress| progress.is_drained);
     let drained = tokio::time::timeout(PATIENCE, drained).await;
@@ -88,7 +88,7 @@ async fn a_node_that_comes_back_in_time_costs_no_copy() {
 #[tokio::test]
 async fn a_block_waits_for_its_first_target_while_that_is_away() {
     let rig = Rig::start(options()).await;
-    let blocks = chain_at(&rig, B, 0, 4);
+    let blocks = chain_at(&rig, B, 0, 1);
     rig.map.retarget(&[A]);
     rig.put_chain(A, &blocks).await;
     rig.until_listed(&blocks, 1).await;
@@ -293,9 +293,12 @@ async fn a_drain_ends_though_every_copy_is_evicted_and_every_round_finds_a_new_b
 }
 
 #[tokio::test]
-async fn new_targets_get_their_blocks_and_chains_can_move_on_from_there() {
+async fn new_targets_get_their_named_blocks() {
     let rig = Rig::start(options()).await;
-    let blocks = stored(&rig, 0..8, 1).await;
+    let blocks: Vec<_> = (0..100).flat_map(|seed| chain(seed, 1)).collect();
+    for address in &blocks {
+        rig.put(A, block(address, None)).await;
+    }
     // A is a target no more; B and C share its slots. Then everything goes to A.
     for nodes in [&[B, C][..], &[A], &[C]] {
         rig.map.retarget(nodes);
@@ -322,6 +325,7 @@ async fn pins_and_times_to_live_move_along() {
     rig.put(A, block(&blocks[1], Some(blocks[0].key))).await;
     rig.until_listed(&blocks, 1).await;
     rig.map.retarget(&[B]);
+    rig.members[A].mover.drain(true);
     rig.until_listed(&blocks, 2).await;
     let mut listed = Vec::new();
     for shard in 0..2 {

@@ -25,7 +25,9 @@ use crate::process::error::ProcessError;
 use crate::process::flight::{FlightResult, Lead};
 use crate::process::generate::{BLOCKS_IN_FLIGHT_MAX, GenerationEvent, Job, elapsed_us, generate};
 use crate::process::request::{CacheControl, ProcessRequest};
-use crate::process::store::{CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint};
+use crate::process::store::{
+    CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint, WrittenChain,
+};
 use crate::process::{Extension, Inner, response};
 
 /// How long a lookup may take before we compute instead.
@@ -250,7 +252,10 @@ impl RequestContext {
             permit,
         } = prepared;
         let next_use_ms = self.request.hints.next_use_ms;
-        let mut used = next_use_ms.map(|_| chain.matchable()).unwrap_or_default();
+        let mut written = WrittenChain {
+            addresses: chain.matchable(),
+            writer: None,
+        };
         let block_tokens = chain.inputs().block_tokens;
         let (made, mut makes) = mpsc::channel(BLOCKS_IN_FLIGHT_MAX);
         let blocks_unwanted = CancellationToken::new();
@@ -276,10 +281,10 @@ impl RequestContext {
             match made {
                 GenerationEvent::Block(block) => {
                     // Those of the prompt are known already.
-                    if next_use_ms.is_some() && usize::try_from(block.depth) == Ok(used.len()) {
-                        used.push(block.address);
+                    if usize::try_from(block.depth) == Ok(written.addresses.len()) {
+                        written.addresses.push(block.address);
                     }
-                    self.put(block, &blocks_unwanted).await;
+                    self.put(&mut written, block, &blocks_unwanted).await;
                 }
                 GenerationEvent::Answer {
                     answer,
@@ -305,6 +310,7 @@ impl RequestContext {
                 lead.finish(Err(ProcessError::Lost));
             }
         }
+        let used = written.addresses;
         if let Some(ms) = next_use_ms.filter(|_| self.inner.limits.cache && !used.is_empty()) {
             let coming = self.coming(used, block_tokens);
             self.inner.store.expected(self.domain, coming, ms).await;
@@ -333,7 +339,7 @@ impl RequestContext {
         }
     }
 
-    async fn put(&self, block: NewBlock, unwanted: &CancellationToken) {
+    async fn put(&self, written: &mut WrittenChain, block: NewBlock, unwanted: &CancellationToken) {
         let inner = &self.inner;
         let block = NewBlock {
             hints: self.request.hints,
@@ -343,7 +349,7 @@ impl RequestContext {
             return;
         }
         let deadline = inner.clock.deadline(STORE_WITHIN);
-        match inner.store.put(self.domain, block, deadline).await {
+        match inner.store.put(self.domain, written, block, deadline).await {
             Ok(true) => {
                 inner.recorder.blocks_stored.fetch_add(1, Ordering::Relaxed);
                 return;

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey};
+use ultrakv_cluster::block::ChainWriter;
 use ultrakv_cluster::{ClientKey, EntryError};
 use ultrakv_config::Rate;
 
@@ -39,6 +40,15 @@ pub(crate) struct NewBlock {
     pub(crate) payload: Bytes,
     /// What its request's caller said of keeping it.
     pub(crate) hints: KeepHints,
+}
+
+/// The chain that one generation stores.
+#[derive(Debug)]
+pub(crate) struct WrittenChain {
+    /// From the root on, at least to the block that is stored next.
+    pub(crate) addresses: Vec<BlockAddress>,
+    /// What stored the block before it.
+    pub(crate) writer: Option<ChainWriter>,
 }
 
 /// The blocks that a newly arrived request will read.
@@ -112,13 +122,14 @@ pub(crate) trait Store: Send + Sync + 'static {
         deadline: Deadline,
     ) -> BoxFuture<'static, Result<Vec<CachedBlock>, CacheUnavailable>>;
 
-    /// Stores a block; whether the cache has it now.
-    fn put(
-        &self,
+    /// Stores the next block of a generation's chain; whether the cache has it now.
+    fn put<'a>(
+        &'a self,
         domain: Domain,
+        written: &'a mut WrittenChain,
         block: NewBlock,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<bool, CacheUnavailable>>;
+    ) -> BoxFuture<'a, Result<bool, CacheUnavailable>>;
 
     /// Reads a cached entry.
     fn entry(

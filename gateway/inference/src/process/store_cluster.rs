@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BlockPut, Domain, LeasedBlock, Stored};
+use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::prefetch::{SessionHint, SessionName};
 use ultrakv_cache::{BlockAddress, Pin};
 use ultrakv_cluster::{ClientKey, ClusterHandle, EntryError, EntryOptions, OnlyIf};
@@ -14,7 +15,7 @@ use ultrakv_config::Rate;
 
 use crate::process::error::ProcessError;
 use crate::process::store::{
-    CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint, Store,
+    CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint, Store, WrittenChain,
 };
 
 /// How long holders are asked to hear a hint.
@@ -118,13 +119,13 @@ impl Store for ClusterHandle {
         .boxed()
     }
 
-    fn put(
-        &self,
+    fn put<'a>(
+        &'a self,
         domain: Domain,
+        written: &'a mut WrittenChain,
         block: NewBlock,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Result<bool, CacheUnavailable>> {
-        let cluster = self.clone();
+    ) -> BoxFuture<'a, Result<bool, CacheUnavailable>> {
         async move {
             let NewBlock {
                 address,
@@ -143,11 +144,22 @@ impl Store for ClusterHandle {
                 pin: if hints.pin { Pin::Soft } else { Pin::None },
                 ttl_ms: hints.ttl_ms,
             };
-            let stored = cluster.put(&domain, put, deadline).await;
-            match stored.map_err(|error| CacheUnavailable(error.code()))? {
-                Stored::Copies(_) | Stored::Known => Ok(true),
-                Stored::NotAdmitted => Ok(false),
-            }
+            let first = usize::try_from(depth).unwrap_or(usize::MAX);
+            let mut writer = match written.writer.take().filter(|writer| first < writer.end()) {
+                Some(writer) => writer,
+                None => {
+                    let (chain, size) =
+                        ((written.addresses.as_slice(), first), header.payload_bytes);
+                    let opened = self.write_chain(&domain, chain, (size, Affinity::Node), deadline);
+                    opened
+                        .await
+                        .map_err(|error| CacheUnavailable(error.code()))?
+                }
+            };
+            let stored = writer.put(&[put], deadline).await;
+            writer.publish(0, deadline).await;
+            written.writer = Some(writer);
+            Ok(stored.map_err(|error| CacheUnavailable(error.code()))? != [Stored::NotAdmitted])
         }
         .boxed()
     }

@@ -161,10 +161,14 @@ function askForToken(reason) {
   byId("token").focus();
 }
 
+function get(path) {
+  const headers = token ? { authorization: `Bearer ${token}` } : {};
+  return fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+}
+
 async function poll() {
   try {
-    const headers = token ? { authorization: `Bearer ${token}` } : {};
-    const response = await fetch("v1/overview", { headers, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const response = await get("v1/overview");
     const body = await response.json();
     // Polling stops, because the node limits failed attempts.
     if ([401, 403].includes(response.status)) return askForToken(token ? body.detail : "It needs the scope admin:read, and is not saved.");
@@ -178,6 +182,17 @@ async function poll() {
   }
   setTimeout(poll, REFRESH_MS);
 }
+
+byId("find").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  const query = new URLSearchParams({ key: byId("block").value.trim(), kind: "block" });
+  const request = get(`v1/policy/explain?${query}`).then((response) => response.json());
+  const { chain = [], detail = "" } = await request.catch((error) => ({ detail: error.message }));
+  byId("not-found").textContent = detail;
+  table("chain", ["Node", "Id", "Blocks"], chain.map(({ node, node_id, blocks }) => [
+    node, node_id, bar(blocks, chain[0].blocks, `${count(blocks)} of ${count(chain[0].blocks)}`),
+  ]));
+});
 
 byId("login").addEventListener("submit", (event) => {
   event.preventDefault();

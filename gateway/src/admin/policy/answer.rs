@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use ultrakv_actors::PolicyReport;
 use ultrakv_cache::{ArenaId, EntryClass, Pin, Standing};
+use ultrakv_cluster::block::ChainPart;
 use ultrakv_cluster::{ClusterHandle, EntryFound};
 use ultrakv_config::Settings;
 use utoipa::ToSchema;
@@ -117,6 +118,31 @@ pub(super) struct StandingAnswer {
     #[serde(flatten)]
     #[schema(value_type = BlockStandingAnswer)]
     block: Option<BlockStandingAnswer>,
+    /// For a block that is explained: the nodes that hold its chain up to it. The first is this node, with all of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub(super) chain: Vec<ChainPartAnswer>,
+}
+
+/// The part of a chain that one node holds.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct ChainPartAnswer {
+    /// The node's id.
+    node_id: String,
+    /// The node's name.
+    node: String,
+    /// How many of the chain's blocks it holds.
+    blocks: usize,
+}
+
+impl From<ChainPart> for ChainPartAnswer {
+    fn from(part: ChainPart) -> Self {
+        Self {
+            node_id: part.node.to_string(),
+            node: part.name,
+            blocks: part.blocks,
+        }
+    }
 }
 
 /// Fields that only blocks have. They are absent for an entry, so the schema requires none of them.
@@ -125,12 +151,12 @@ struct BlockStandingAnswer {
     /// The shard that holds it.
     #[schema(required = false)]
     shard: usize,
-    /// Its parent block, if that is in the same shard.
+    /// Its parent block, if that is on this node.
     parent: Option<String>,
     /// The number of blocks before it in its chain, as reported by the writer.
     #[schema(required = false)]
     depth: u16,
-    /// Its child blocks in the same shard.
+    /// Its child blocks on this node.
     #[schema(required = false)]
     children: u32,
     /// Readers that hold it.
@@ -229,6 +255,7 @@ impl StandingAnswer {
                 codec: standing.codec.name(),
                 shrinks: standing.shrinks,
             }),
+            chain: Vec::new(),
         }
     }
 
@@ -255,6 +282,7 @@ impl StandingAnswer {
             bytes: u64::try_from(entry.value.len()).unwrap_or(u64::MAX),
             ttl_ms: entry.ttl_ms,
             block: None,
+            chain: Vec::new(),
         }
     }
 }

@@ -337,6 +337,7 @@ impl Store for FakeStore {
     fn put(
         &self,
         domain: Domain,
+        _written: &mut store::WrittenChain,
         block: NewBlock,
         _deadline: Deadline,
     ) -> BoxFuture<'static, Result<bool, CacheUnavailable>> {

@@ -1,0 +1,449 @@
+//! Stores the new blocks of a chain on the nodes that were chosen for them, behind a copy of the chain's head.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use tokio::task::JoinHandle;
+use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
+use ultrakv_cache::placement::{self, Affinity};
+use ultrakv_cache::{BlockAddress, Pin, PutRefusal};
+use ultrakv_cluster_transport::trace;
+use ultrakv_wire::NodeId;
+
+use super::fetch::WantedBlock;
+use super::loads::Load;
+use super::message::Code;
+use super::router::Inner;
+use super::serve::code_of;
+use super::survey::Survey;
+use super::telemetry;
+use super::write::count_offered;
+
+/// The new blocks of a chain, as they go to one node and to the nodes of their further copies.
+pub(crate) struct Branch {
+    router: Arc<Inner>,
+    domain: Domain,
+    /// The first block.
+    first: Option<BlockAddress>,
+    /// Where the blocks go. A node that fails to take one is dropped, since later ones would be of no use there.
+    nodes: Vec<NodeId>,
+    /// The depths that go to these nodes.
+    span: Range<usize>,
+    /// Whether the next block's parent is on the first node.
+    has_parent: bool,
+    announcement: Option<JoinHandle<()>>,
+}
+
+impl Branch {
+    /// Chooses the nodes for the blocks from depth `first` on, which have about `block_bytes` each, and copies the head there.
+    pub(super) async fn open(
+        router: &Arc<Inner>,
+        domain: &Domain,
+        (chain, first): (&[BlockAddress], usize),
+        (block_bytes, affinity): (u64, Affinity),
+        deadline: Deadline,
+    ) -> Result<Self, RequestError> {
+        let (me, clock) = (router.parts.me, &router.parts.clock);
+        // The parent and the first block are enough, unless other nodes have a part in it.
+        let near = chain
+            .get(first.saturating_sub(1)..=first)
+            .unwrap_or_default();
+        let is_here = router.parts.cache.contains(near, deadline).await?;
+        let mut branch = Self {
+            router: Arc::clone(router),
+            domain: *domain,
+            first: chain.get(first).copied(),
+            nodes: vec![me],
+            span: 0..usize::MAX,
+            has_parent: first > 0 && is_here.first() == Some(&true),
+            announcement: None,
+        };
+        if router.is_alone() {
+            return Ok(branch);
+        }
+        let chain = chain.get(..=first).unwrap_or(chain);
+        let mut survey = match first == 0 || branch.has_parent {
+            true => router.survey_parent(chain, first, branch.has_parent),
+            false => router.survey(domain, chain, first, deadline).await?,
+        };
+        let ranked = router
+            .choose(domain, (chain, first), &survey, affinity, deadline)
+            .await?;
+        branch.select(ranked, &survey, (first, block_bytes));
+        let deadline = clock.deadline(clock.remaining(deadline) / 2);
+        let holder = survey
+            .parent_holders(first)
+            .find(|node| router.is_writable(*node));
+        let has_head = survey.parent_holders(first).next().is_some();
+        let wanted = std::mem::take(&mut branch.nodes);
+        for &node in &wanted {
+            if !has_head || branch.copy_head(node, chain, &mut survey, deadline).await {
+                branch.nodes.push(node);
+            }
+        }
+        if branch.nodes.is_empty() {
+            branch
+                .nodes
+                .push(holder.or(wanted.first().copied()).unwrap_or(me));
+        }
+        branch.has_parent &= branch.is_local();
+        // A lookup probes the parent's holder anyway, if there is only one.
+        if first == 0
+            || !survey
+                .parent_holders(first)
+                .eq(branch.nodes.first().copied())
+        {
+            branch.announce();
+        }
+        Ok(branch)
+    }
+
+    /// Takes the best nodes, one for each copy and from different zones where there are some.
+    fn select(
+        &mut self,
+        mut ranked: Vec<(NodeId, Load)>,
+        survey: &Survey,
+        (first, block_bytes): (usize, u64),
+    ) {
+        let parts = &self.router.parts;
+        if let [(_, best), _, ..] = ranked.as_slice() {
+            let paged = block_bytes
+                .max(1)
+                .next_multiple_of(parts.cache.page_bytes().into());
+            let blocks = best.memory_bytes.saturating_add(best.disk_bytes) / paged;
+            self.span = placement::span(first, usize::try_from(blocks).unwrap_or(usize::MAX));
+        }
+        if first > 0 && first == self.span.start {
+            // The chain has outgrown its node. The least loaded one is the least likely to hold an earlier part.
+            let is_holder = |node: &NodeId| survey.holds(*node, first - 1);
+            ranked.sort_by(|(a, of_a), (b, of_b)| {
+                is_holder(a)
+                    .cmp(&is_holder(b))
+                    .then(of_a.turnover.total_cmp(&of_b.turnover))
+            });
+        }
+        let mut ranked: Vec<NodeId> = ranked.into_iter().map(|(node, _)| node).collect();
+        self.nodes.clear();
+        while self.nodes.len() < parts.options.copies.max(1) && !ranked.is_empty() {
+            let is_apart = |node: &NodeId| {
+                let zone = parts.layout.zone(*node);
+                zone.is_none()
+                    || self
+                        .nodes
+                        .iter()
+                        .all(|chosen| parts.layout.zone(*chosen) != zone)
+            };
+            let next = ranked.iter().position(is_apart).unwrap_or(0);
+            self.nodes.push(ranked.remove(next));
+        }
+    }
+
+    /// Gives a node the blocks of the span that it lacks before the last of `chain`. Returns whether it has them all.
+    async fn copy_head(
+        &self,
+        node: NodeId,
+        chain: &[BlockAddress],
+        survey: &mut Survey,
+        deadline: Deadline,
+    ) -> bool {
+        let (router, first) = (&self.router, chain.len() - 1);
+        let holder = survey
+            .parent_holders(first)
+            .find(|holder| *holder != router.parts.me);
+        // Only leaves are evicted, so it has everything before a block that it holds.
+        let held = (self.span.start..first).rev().find(|depth| {
+            router.read_directory(survey, chain, *depth);
+            survey.holds(node, *depth)
+        });
+        let (mut depth, mut count) = (held.map_or(self.span.start, |depth| depth + 1), 1);
+        while let Some(addresses @ [_, ..]) = chain.get(depth..first.min(depth + count)) {
+            let Some(run) = self
+                .read(chain, depth..depth + addresses.len(), holder, deadline)
+                .await
+            else {
+                return false;
+            };
+            if !self
+                .write(node, &run, deadline)
+                .await
+                .iter()
+                .all(Code::is_stored)
+            {
+                return false;
+            }
+            telemetry::count(
+                telemetry::HEADS_COPIED,
+                u64::try_from(run.len()).unwrap_or(0),
+            );
+            let options = &router.parts.options;
+            let largest = run
+                .iter()
+                .map(|put| put.header.payload_bytes)
+                .max()
+                .unwrap_or(1);
+            let fitting =
+                usize::try_from(options.frame_bytes_max / largest.max(1)).unwrap_or(usize::MAX);
+            (depth, count) = (
+                depth + run.len(),
+                fitting.min(options.frame_blocks_max).max(1),
+            );
+        }
+        true
+    }
+
+    /// The blocks at these depths from wherever they are, ready to be stored; none if one is missing.
+    async fn read(
+        &self,
+        chain: &[BlockAddress],
+        depths: Range<usize>,
+        holder: Option<NodeId>,
+        deadline: Deadline,
+    ) -> Option<Vec<BlockPut>> {
+        let (router, addresses) = (&self.router, chain.get(depths.clone())?);
+        let here = router
+            .parts
+            .cache
+            .peek(&self.domain, addresses, deadline)
+            .await
+            .ok()?;
+        let missing = addresses
+            .iter()
+            .zip(&here)
+            .filter(|(_, block)| block.is_none());
+        let wants = missing.map(|(address, _)| WantedBlock {
+            address: *address,
+            holders: router.others(address),
+            brought: holder,
+        });
+        let wants: Vec<WantedBlock> = wants.collect();
+        let mut fetched = router
+            .fetcher
+            .fetch(&self.domain, &wants, deadline)
+            .await
+            .into_iter();
+        let puts = depths
+            .zip(addresses)
+            .zip(here)
+            .map(|((depth, address), block)| {
+                let block = block.or_else(|| fetched.next()?)?;
+                Some(BlockPut {
+                    address: *address,
+                    parent: depth
+                        .checked_sub(1)
+                        .and_then(|parent| Some(chain.get(parent)?.key)),
+                    depth: u32::try_from(depth).unwrap_or(u32::MAX),
+                    header: block.header,
+                    payload: block.payload,
+                    pin: Pin::None,
+                    ttl_ms: block.ttl_ms,
+                })
+            });
+        puts.collect()
+    }
+
+    /// Tells the owner of the first block's slot where it goes, beside the transfer.
+    fn announce(&mut self) {
+        let (Some(first), Some(&node)) = (self.first, self.nodes.first()) else {
+            return;
+        };
+        let (router, domain) = (Arc::clone(&self.router), self.domain);
+        router.parts.reports.announced.lock().note(first.key, node);
+        let owner = router
+            .slot_owner(&first)
+            .filter(|owner| ![node, router.parts.me].contains(owner));
+        self.announcement = owner.map(|owner| {
+            // Bounded by the time of a probe.
+            tokio::spawn(trace::carried(async move {
+                let deadline = router.parts.clock.deadline(std::time::Duration::MAX);
+                router
+                    .probe(owner, &domain, &[first], Some(node), deadline)
+                    .await;
+            }))
+        });
+    }
+
+    pub(crate) const fn domain(&self) -> &Domain {
+        &self.domain
+    }
+
+    /// The depth at which the chain goes on with another branch.
+    pub(crate) const fn end(&self) -> usize {
+        self.span.end
+    }
+
+    fn is_local(&self) -> bool {
+        self.nodes.first() == Some(&self.router.parts.me)
+    }
+
+    /// Reserves pages for the leading blocks of a run, as [`ultrakv_actors::CacheHandle::reserve_run`] does; none if the branch is
+    /// on another node.
+    pub(super) async fn reserve(
+        &self,
+        run: &[BlockPut],
+        deadline: Deadline,
+    ) -> Result<Option<Vec<Admission>>, PutError> {
+        if !self.is_local() {
+            return Ok(None);
+        }
+        let cache = &self.router.parts.cache;
+        cache
+            .reserve_run(&self.domain, run, self.has_parent, deadline)
+            .await
+            .map(Some)
+    }
+
+    /// Commits the reserved blocks of a run, whose payloads in `run` are ignored, and sends the further copies from their pages.
+    pub(super) async fn commit(
+        &mut self,
+        run: &[BlockPut],
+        admissions: Vec<Admission>,
+        deadline: Deadline,
+    ) -> Result<Vec<Stored>, PutError> {
+        let mut writers = Vec::with_capacity(admissions.len());
+        let settled = admissions.into_iter().map(|admission| match admission {
+            Admission::Pages(writer) => {
+                writers.push(*writer);
+                None
+            }
+            Admission::Settled(stored) => Some(stored),
+        });
+        let settled: Vec<Option<Stored>> = settled.collect();
+        let mut committed = BlockWriter::commit_run(writers, deadline)
+            .await?
+            .into_iter();
+        let outcomes = settled
+            .into_iter()
+            .map(|settled| settled.or_else(|| committed.next()?.ok()));
+        let outcomes = outcomes.map_while(|stored| stored.filter(|it| *it != Stored::NotAdmitted));
+        let mut outcomes: Vec<Stored> = outcomes.collect();
+        self.has_parent = true;
+        if let Some((_, others @ [_, ..])) = self.nodes.clone().split_first() {
+            let addresses: Vec<_> = run
+                .iter()
+                .take(outcomes.len())
+                .map(|put| put.address)
+                .collect();
+            let blocks = self
+                .router
+                .parts
+                .cache
+                .peek(&self.domain, &addresses, deadline)
+                .await?;
+            let copies = run.iter().zip(blocks).map_while(|(put, block)| {
+                block.map(|block| BlockPut {
+                    header: block.header,
+                    payload: block.payload,
+                    ..put.clone()
+                })
+            });
+            self.write_all(others, &copies.collect::<Vec<_>>(), deadline)
+                .await;
+        }
+        outcomes.resize(run.len(), Stored::NotAdmitted);
+        Ok(outcomes)
+    }
+
+    /// Counts blocks that this node was asked to reserve, or would have been but for an earlier one that it declined.
+    pub(super) async fn count_offered(&self, bytes: u64, deadline: Deadline) {
+        if self.is_local() && !self.router.is_alone() {
+            // A load that is not counted only misplaces a later branch.
+            let _busy = self.router.own_load(&self.domain, bytes, deadline).await;
+        }
+    }
+
+    /// Stores a run of sealed blocks on every node. If no node can be reached, the rest of the branch stays here.
+    pub(super) async fn put(
+        &mut self,
+        run: &[BlockPut],
+        deadline: Deadline,
+    ) -> Result<Vec<Stored>, PutError> {
+        let (nodes, me) = (self.nodes.clone(), self.router.parts.me);
+        let mut codes = self.write_all(&nodes, run, deadline).await;
+        if self.nodes.is_empty() {
+            self.nodes = nodes.first().copied().into_iter().collect();
+            if !nodes.contains(&me) && codes.iter().all(|code| *code == Code::Unsure) {
+                (self.nodes, self.first) = (vec![me], run.first().map(|put| put.address));
+                self.announce();
+                codes = self.write(me, run, deadline).await;
+                let stored = codes.iter().filter(|code| **code == Code::Done).count();
+                telemetry::count(telemetry::STRAYED, u64::try_from(stored).unwrap_or(0));
+            }
+        }
+        self.has_parent = true;
+        let copies = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX);
+        let outcomes = (0..).zip(codes).map(|(index, code)| match code {
+            Code::Done => Ok(Stored::Copies(copies)),
+            Code::Known => Ok(Stored::Known),
+            Code::TooLarge => Err(PutRefusal::TooLarge.into()),
+            Code::Malformed => Err(PutRefusal::Malformed.into()),
+            Code::NoRoom if index == 0 => Err(PutRefusal::NoRoom.into()),
+            Code::Quota if index == 0 => Err(PutRefusal::Quota.into()),
+            Code::Unsure if index == 0 => Err(RequestError::Busy.into()),
+            _ => Ok(Stored::NotAdmitted),
+        });
+        outcomes.collect()
+    }
+
+    /// Writes a run to these nodes in parallel, and drops those that do not take all of it. Returns the codes of the one that took most.
+    async fn write_all(
+        &mut self,
+        nodes: &[NodeId],
+        run: &[BlockPut],
+        deadline: Deadline,
+    ) -> Vec<Code> {
+        let results = join_all(nodes.iter().map(|node| self.write(*node, run, deadline))).await;
+        let taken = |codes: &Vec<Code>| codes.iter().take_while(|code| code.is_stored()).count();
+        for (node, codes) in nodes.iter().zip(&results) {
+            self.nodes
+                .retain(|kept| kept != node || taken(codes) == run.len());
+        }
+        results
+            .into_iter()
+            .rev()
+            .max_by_key(taken)
+            .unwrap_or_default()
+    }
+
+    /// Writes a run to one node, and returns a code for each block.
+    async fn write(&self, node: NodeId, run: &[BlockPut], deadline: Deadline) -> Vec<Code> {
+        let router = &self.router;
+        if node != router.parts.me && !run.is_empty() {
+            let sent = router
+                .writer
+                .bring(node, &self.domain, run, false, deadline)
+                .await;
+            return sent.unwrap_or_else(|_| vec![Code::Unsure; run.len()]);
+        }
+        let mut codes: Vec<Code> = Vec::with_capacity(run.len());
+        for put in run {
+            codes.push(match codes.last() {
+                Some(code) if !code.is_stored() => Code::NotAdmitted,
+                _ => code_of(
+                    &router
+                        .parts
+                        .cache
+                        .put(&self.domain, put.clone(), deadline)
+                        .await,
+                ),
+            });
+        }
+        count_offered(
+            (&router.parts.cache, &router.parts.reports),
+            &self.domain,
+            run,
+            deadline,
+        )
+        .await;
+        codes
+    }
+
+    /// Waits until a lookup on any node finds what was stored.
+    pub(super) async fn publish(&mut self) {
+        if let Some(announcement) = self.announcement.take() {
+            // It fails only when the runtime is shutting down.
+            let _stopped = announcement.await;
+        }
+    }
+}

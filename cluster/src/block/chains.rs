@@ -1,0 +1,301 @@
+//! Chains of blocks on the cluster handle: where they are, and storing their new blocks by branch.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::{Admission, BlockPut, Domain, Encoding, PutError, RequestError, Stored};
+use ultrakv_cache::placement::Affinity;
+use ultrakv_cache::{BlockAddress, BlockKey};
+use ultrakv_cluster_protocol::directory::{DirectoryKey, Place};
+use ultrakv_wire::NodeId;
+
+use super::branch::Branch;
+use super::router::Inner;
+use super::survey::Survey;
+use crate::handle::ClusterHandle;
+
+/// Where a chain is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChainLocation {
+    /// A holder of each block, up to the first missing one. They are as few different nodes as possible.
+    pub holders: Vec<NodeId>,
+    /// Where the rest should be stored, if there is one.
+    pub target: Option<NodeId>,
+}
+
+/// The part of a chain that one node holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChainPart {
+    /// The node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// How many of the chain's blocks it holds.
+    pub blocks: usize,
+}
+
+/// Stores consecutive blocks of one chain, so that the chain stays whole. See [`ultrakv_cache::placement`].
+pub struct ChainWriter {
+    cluster: ClusterHandle,
+    branch: Branch,
+}
+
+impl Inner {
+    pub(super) async fn locate_chain(
+        &self,
+        domain: &Domain,
+        (chain, start): (&[BlockAddress], usize),
+        affinity: Affinity,
+        deadline: Deadline,
+    ) -> Result<ChainLocation, RequestError> {
+        let survey = self.survey(domain, chain, start, deadline).await?;
+        let mut location = ChainLocation {
+            holders: self.fewest_holders(&survey, start),
+            target: (survey.end < chain.len()).then_some(self.parts.me),
+        };
+        if location.target.is_some() && !self.is_alone() {
+            let ranked = self
+                .choose(domain, (chain, survey.end), &survey, affinity, deadline)
+                .await?;
+            if let Some((node, load)) = ranked.first() {
+                let blocks = u64::try_from(chain.len() - survey.end).unwrap_or(u64::MAX);
+                self.parts.reports.loads.lock().expect(
+                    *node,
+                    domain,
+                    blocks.saturating_mul(load.block_bytes),
+                );
+                location.target = Some(*node);
+            }
+        }
+        Ok(location)
+    }
+
+    /// A holder of each block from `start` to the survey's end: from the end, the best holder for as long as it has the blocks.
+    fn fewest_holders(&self, survey: &Survey, start: usize) -> Vec<NodeId> {
+        let me = self.parts.me;
+        // Among equals each node prefers another, so that the holders of a hot chain share its readers.
+        let rank = |node: &NodeId| {
+            (
+                *node != me,
+                self.parts.layout.standing(*node),
+                node.to_u128().wrapping_sub(me.to_u128()),
+            )
+        };
+        let mut holders: Vec<NodeId> = Vec::with_capacity(survey.end.saturating_sub(start));
+        for depth in (start..survey.end).rev() {
+            let same = holders
+                .last()
+                .copied()
+                .filter(|node| survey.holds(*node, depth));
+            holders.push(
+                same.or_else(|| survey.holders(depth).min_by_key(rank))
+                    .unwrap_or(me),
+            );
+        }
+        holders.reverse();
+        holders
+    }
+}
+
+impl ClusterHandle {
+    /// Where the blocks of a chain are from depth `start` on, and where the missing ones belong. It sees every completed store, and
+    /// counts as no use. `affinity` is that of this node to the client.
+    ///
+    /// # Errors
+    /// When this node's cache gave no answer.
+    pub async fn locate_chain(
+        &self,
+        domain: &Domain,
+        (chain, start): (&[BlockAddress], usize),
+        affinity: Affinity,
+        deadline: Deadline,
+    ) -> Result<ChainLocation, RequestError> {
+        let router = &self.inner.blocks.inner;
+        router
+            .locate_chain(domain, (chain, start), affinity, deadline)
+            .await
+    }
+
+    /// The nodes that hold a block of this node and its ancestors here, this node first. For operators: it uses the directory alone.
+    ///
+    /// # Errors
+    /// When this node's cache gave no answer.
+    pub async fn chain_parts(
+        &self,
+        key: BlockKey,
+        deadline: Deadline,
+    ) -> Result<Vec<ChainPart>, RequestError> {
+        let (parts, me) = (&self.inner.blocks.inner.parts, self.node_id());
+        let (mut counts, mut seen, mut next) = (BTreeMap::new(), BTreeSet::new(), Some(key));
+        while let Some(key) = next.filter(|key| seen.insert(*key))
+            && let Some((block, _)) = parts.cache.describe(key, deadline).await?
+        {
+            let listed = (parts.directory)().holders(Place {
+                slot: block.slot,
+                key: DirectoryKey::of(&key),
+            });
+            let nodes: BTreeSet<NodeId> = listed
+                .iter()
+                .map(|holder| holder.life.node)
+                .chain([me])
+                .collect();
+            nodes
+                .into_iter()
+                .for_each(|node| *counts.entry(node).or_insert(0) += 1);
+            next = block.parent;
+        }
+        let view = self.inner.directed.consensus.view();
+        let held = counts
+            .into_iter()
+            .filter(|(node, _)| self.inner.blocks.inner.is_there(*node));
+        let held = held.map(|(node, blocks)| ChainPart {
+            node,
+            name: view
+                .members()
+                .get(node)
+                .map(|member| member.name.clone())
+                .unwrap_or_default(),
+            blocks,
+        });
+        let mut held: Vec<ChainPart> = held.collect();
+        held.sort_by_key(|part| (part.node != me, Reverse(part.blocks)));
+        Ok(held)
+    }
+
+    /// Prepares to store the blocks of a chain from depth `first` on, which have about `block_bytes` each. `chain` reaches at least
+    /// to that block, and `affinity` is that of this node to the writer.
+    ///
+    /// # Errors
+    /// When this node's cache gave no answer.
+    pub async fn write_chain(
+        &self,
+        domain: &Domain,
+        (chain, first): (&[BlockAddress], usize),
+        (block_bytes, affinity): (u64, Affinity),
+        deadline: Deadline,
+    ) -> Result<ChainWriter, RequestError> {
+        let router = &self.inner.blocks.inner;
+        let branch = Branch::open(
+            router,
+            domain,
+            (chain, first),
+            (block_bytes, affinity),
+            deadline,
+        );
+        Ok(ChainWriter {
+            branch: branch.await?,
+            cluster: self.clone(),
+        })
+    }
+}
+
+impl ChainWriter {
+    /// The depth from which blocks need another writer, because the chain would outgrow its node.
+    #[must_use]
+    pub const fn end(&self) -> usize {
+        self.branch.end()
+    }
+
+    /// Reserves pages for the leading blocks of a run, as [`ultrakv_actors::CacheHandle::reserve_run`] does. It returns none for
+    /// blocks that need a codec or go to another node: collect their payloads and call [`Self::put`].
+    ///
+    /// # Errors
+    /// As [`ClusterHandle::put`].
+    pub async fn reserve(
+        &self,
+        run: &[BlockPut],
+        deadline: Deadline,
+    ) -> Result<Option<Vec<Admission>>, PutError> {
+        if !matches!(
+            self.branch.domain().encoding(),
+            Encoding::Raw | Encoding::Late(_)
+        ) {
+            return Ok(None);
+        }
+        self.branch.reserve(run, deadline).await
+    }
+
+    /// Commits the blocks of `run` with their filled pages, and makes their further copies.
+    ///
+    /// # Errors
+    /// As [`ClusterHandle::put`].
+    pub async fn commit(
+        &mut self,
+        run: &[BlockPut],
+        admissions: Vec<Admission>,
+        deadline: Deadline,
+    ) -> Result<Vec<Stored>, PutError> {
+        let outcomes = self.branch.commit(run, admissions, deadline).await?;
+        let new = run
+            .iter()
+            .zip(&outcomes)
+            .filter(|(_, stored)| **stored != Stored::Known);
+        self.branch
+            .count_offered(new.map(|(put, _)| put.header.payload_bytes).sum(), deadline)
+            .await;
+        Ok(self.counted(outcomes))
+    }
+
+    /// Encodes and stores sealed blocks, which must fit one frame between nodes.
+    ///
+    /// # Errors
+    /// As [`ClusterHandle::put`], for the first block.
+    pub async fn put(
+        &mut self,
+        run: &[BlockPut],
+        deadline: Deadline,
+    ) -> Result<Vec<Stored>, PutError> {
+        let mut encoded = Vec::with_capacity(run.len());
+        for put in run {
+            let coder = &self.cluster.inner.coder;
+            encoded.push(
+                coder
+                    .encode(self.branch.domain(), put.clone(), deadline)
+                    .await,
+            );
+        }
+        let outcomes = self.put_encoded(&encoded, deadline).await?;
+        Ok(self.counted(outcomes))
+    }
+
+    /// Stores blocks as they are.
+    pub(crate) async fn put_encoded(
+        &mut self,
+        run: &[BlockPut],
+        deadline: Deadline,
+    ) -> Result<Vec<Stored>, PutError> {
+        self.branch.put(run, deadline).await
+    }
+
+    /// Waits until a lookup on any node finds what was stored. `skipped_bytes` are those of later blocks that were not offered,
+    /// because an earlier one was declined.
+    pub async fn publish(&mut self, skipped_bytes: u64, deadline: Deadline) {
+        if skipped_bytes > 0 {
+            self.branch.count_offered(skipped_bytes, deadline).await;
+        }
+        self.branch.publish().await;
+    }
+
+    fn counted(&self, outcomes: Vec<Stored>) -> Vec<Stored> {
+        // Those behind a declined block were never tried.
+        let tried = outcomes
+            .split_inclusive(|stored| *stored == Stored::NotAdmitted)
+            .next();
+        let new = tried
+            .into_iter()
+            .flatten()
+            .filter(|stored| **stored != Stored::Known);
+        new.for_each(|_| self.cluster.count_write());
+        outcomes
+    }
+}
+
+impl fmt::Debug for ChainWriter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ChainWriter").finish_non_exhaustive()
+    }
+}

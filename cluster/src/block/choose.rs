@@ -1,0 +1,150 @@
+//! Chooses the nodes for the new blocks of a chain: gathers the candidates and their loads, for [`ultrakv_cache::placement`] to rank.
+
+use futures::future::join_all;
+use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::{Domain, RequestError};
+use ultrakv_cache::placement::{self, Affinity, Candidate, SHARED_CHILDREN_MIN};
+use ultrakv_cache::{BlockAddress, SLOT_COUNT};
+use ultrakv_wire::NodeId;
+
+use super::loads::Load;
+use super::router::Inner;
+use super::survey::Survey;
+
+/// Nodes drawn as candidates, beside this one and the parent's holders. With a few and not all, writers that know the same loads do
+/// not crowd one node.
+const DRAWN_NODES: usize = 3;
+/// Holders of the parent that are candidates.
+const HOLDERS_MAX: usize = 4;
+
+impl Inner {
+    /// This node's load, after it was offered so many more bytes.
+    pub(super) async fn own_load(
+        &self,
+        domain: &Domain,
+        offered_bytes: u64,
+        deadline: Deadline,
+    ) -> Result<Load, RequestError> {
+        let capacity = self.parts.cache.capacity(domain, deadline).await?;
+        Ok(self
+            .parts
+            .reports
+            .loads
+            .lock()
+            .own(domain, &capacity, offered_bytes))
+    }
+
+    /// The nodes that can take the blocks of a chain from depth `first` on, the best first. `affinity` is that of this node.
+    pub(super) async fn choose(
+        &self,
+        domain: &Domain,
+        (chain, first): (&[BlockAddress], usize),
+        survey: &Survey,
+        affinity: Affinity,
+        deadline: Deadline,
+    ) -> Result<Vec<(NodeId, Load)>, RequestError> {
+        let me = self.parts.me;
+        let own = self.own_load(domain, 0, deadline).await?;
+        let nodes = self.candidates(chain.get(first), survey.parent_holders(first));
+        let loads = nodes.into_iter().map(|node| async move {
+            let load = if node == me {
+                Some(own)
+            } else {
+                self.peer_load(node, domain, deadline).await
+            };
+            Some((node, load?))
+        });
+        let loads: Vec<(NodeId, Load)> = join_all(loads).await.into_iter().flatten().collect();
+        let block_bytes = loads
+            .iter()
+            .map(|(_, load)| load.block_bytes)
+            .max()
+            .unwrap_or(0);
+        let head_bytes = block_bytes.saturating_mul(u64::try_from(first).unwrap_or(u64::MAX));
+        let candidate = |(node, load): (NodeId, Load)| {
+            let mut candidate = Candidate::default();
+            candidate.turnover = load.turnover;
+            candidate.is_full = load.is_full;
+            candidate.holds_parent = first > 0 && survey.holds(node, first - 1);
+            candidate.head_share = load.share(head_bytes);
+            let shares_machine = load.machine.is_some() && load.machine == own.machine;
+            if node == me || affinity == Affinity::Machine && shares_machine {
+                candidate.affinity = affinity;
+            }
+            ((node, load), candidate)
+        };
+        let mut candidates: Vec<_> = loads.into_iter().map(candidate).collect();
+        let children = self
+            .parent_children((chain, first), survey, deadline)
+            .await?;
+        placement::rank(&mut candidates, children >= SHARED_CHILDREN_MIN);
+        Ok(candidates.into_iter().map(|(node, _)| node).collect())
+    }
+
+    /// Members that take writes: some holders of the parent, some drawn by the first block's key, and this one.
+    fn candidates(
+        &self,
+        first: Option<&BlockAddress>,
+        holders: impl Iterator<Item = NodeId>,
+    ) -> Vec<NodeId> {
+        let layout = &self.parts.layout;
+        let is_up = |node: &NodeId| self.is_writable(*node);
+        // The targets of a random slot are a draw by capacity, from different zones.
+        let slots = first
+            .iter()
+            .flat_map(|first| first.key.as_bytes().as_chunks().0);
+        let slots = slots.map(|bytes| u16::from_le_bytes(*bytes) % SLOT_COUNT);
+        let count = DRAWN_NODES.max(self.parts.options.copies + 1);
+        let mut nodes = Vec::new();
+        for node in slots.take(count).flat_map(|slot| layout.targets(slot)) {
+            if nodes.len() < count && !nodes.contains(&node) && is_up(&node) {
+                nodes.push(node);
+            }
+        }
+        for node in holders
+            .filter(is_up)
+            .take(HOLDERS_MAX)
+            .chain(Some(self.parts.me).filter(is_up))
+        {
+            if !nodes.contains(&node) {
+                nodes.push(node);
+            }
+        }
+        nodes
+    }
+
+    async fn peer_load(&self, node: NodeId, domain: &Domain, deadline: Deadline) -> Option<Load> {
+        let known = self
+            .parts
+            .reports
+            .loads
+            .lock()
+            .peer(node, domain, self.parts.clock.now());
+        match known {
+            (load, true) => load,
+            (_, false) => Some(self.probe(node, domain, &[], None, deadline).await?.load),
+        }
+    }
+
+    /// The number of children of the block before depth `first`.
+    async fn parent_children(
+        &self,
+        (chain, first): (&[BlockAddress], usize),
+        survey: &Survey,
+        deadline: Deadline,
+    ) -> Result<u32, RequestError> {
+        let Some((depth, parent)) = first
+            .checked_sub(1)
+            .and_then(|depth| Some((depth, chain.get(depth)?)))
+        else {
+            return Ok(0);
+        };
+        let mut children = survey.children.get(&depth).copied().unwrap_or(0);
+        if survey.holds(self.parts.me, depth)
+            && let Some((_, here)) = self.parts.cache.describe(parent.key, deadline).await?
+        {
+            children = children.max(here);
+        }
+        Ok(children)
+    }
+}

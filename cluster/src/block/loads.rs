@@ -1,0 +1,117 @@
+//! The loads that placement compares: this node's own, and the last report of each peer.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use ultrakv_actors::clock::Now;
+use ultrakv_actors::{Capacity, Domain, DomainTag};
+use ultrakv_cache::ArenaId;
+use ultrakv_cache::placement::LAG_MAX;
+use ultrakv_wire::NodeId;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A peer's report is renewed after this long, before a branch is placed by it.
+const FRESH_MS: u64 = 250;
+/// A peer that gave no report is not asked for one, and gets no new branch, for this long.
+const SILENT_MS: u64 = 1_000;
+/// Reports and quota turnovers that are kept. Beyond that they start anew.
+const ROWS_MAX: usize = 8_192;
+
+/// A node's load, as one domain sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Load {
+    /// See [`ultrakv_cache::placement`].
+    pub(super) turnover: f64,
+    pub(super) is_full: bool,
+    pub(super) memory_bytes: u64,
+    pub(super) disk_bytes: u64,
+    /// The mean size of the domain's blocks; 0 while it has none.
+    pub(super) block_bytes: u64,
+    /// Equal on nodes whose Unix sockets the same clients can reach; none on a node without one.
+    pub(super) machine: Option<u64>,
+}
+
+impl Load {
+    /// The part of its memory that so many bytes are.
+    #[expect(clippy::as_conversions, reason = "an estimate needs no exact digits")]
+    pub(super) fn share(&self, bytes: u64) -> f64 {
+        bytes as f64 / self.memory_bytes.max(1) as f64
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Loads {
+    pub(super) machine: Option<u64>,
+    /// The node's turnover, and that of each domain which its quota limits first.
+    turnovers: BTreeMap<Option<ArenaId>, f64>,
+    /// Each report, if the peer gave one, and until when it holds.
+    peers: BTreeMap<(NodeId, DomainTag), (Option<Load>, Now)>,
+}
+
+impl Loads {
+    fn turnover(&mut self, domain: &Domain, capacity: &Capacity) -> &mut f64 {
+        if self.turnovers.len() > ROWS_MAX {
+            self.turnovers.retain(|arena, _| arena.is_none());
+        }
+        let arena = capacity.is_quota.then_some(domain.arena);
+        self.turnovers.entry(arena).or_default()
+    }
+
+    /// This node's load, after it was offered so many more bytes. Declined bytes count too, or a node that declines everything
+    /// would attract everything.
+    pub(super) fn own(&mut self, domain: &Domain, capacity: &Capacity, offered_bytes: u64) -> Load {
+        let mut load = Load {
+            turnover: 0.0,
+            is_full: capacity.is_full,
+            memory_bytes: capacity.memory_bytes,
+            disk_bytes: capacity.disk_bytes,
+            block_bytes: capacity.block_bytes,
+            machine: self.machine,
+        };
+        let turnover = self.turnover(domain, capacity);
+        *turnover += load.share(offered_bytes).min(LAG_MAX);
+        load.turnover = *turnover;
+        load
+    }
+
+    /// Keeps a node that is new, or was idle, from lagging far behind a peer with this turnover.
+    pub(super) fn catch_up(&mut self, domain: &Domain, capacity: &Capacity, peer: f64) {
+        let turnover = self.turnover(domain, capacity);
+        if peer.is_finite() {
+            *turnover = turnover.max(peer - LAG_MAX);
+        }
+    }
+
+    /// A peer's report, and whether it is still fresh.
+    pub(super) fn peer(&self, node: NodeId, domain: &Domain, now: Now) -> (Option<Load>, bool) {
+        let known = self.peers.get(&(node, domain.tag));
+        known.map_or((None, false), |(load, until)| (*load, now < *until))
+    }
+
+    /// Records a peer's report, or that it gave none.
+    pub(super) fn record(&mut self, node: NodeId, domain: &Domain, load: Option<Load>, now: Now) {
+        if self.peers.len() >= ROWS_MAX {
+            self.peers.clear();
+        }
+        let until = now.add_ms(if load.is_some() { FRESH_MS } else { SILENT_MS });
+        self.peers.insert((node, domain.tag), (load, until));
+    }
+
+    /// Counts bytes that are about to go to a peer, until its next report. If their number is unknown, that report is due.
+    pub(super) fn expect(&mut self, node: NodeId, domain: &Domain, bytes: u64) {
+        if let Some((Some(load), until)) = self.peers.get_mut(&(node, domain.tag)) {
+            load.turnover += load.share(bytes).min(LAG_MAX);
+            if bytes == 0 {
+                *until = Now::default();
+            }
+        }
+    }
+}
+
+/// Identifies the running kernel and this process's network namespace, in which its Unix socket is named.
+pub(super) fn machine_id() -> Option<u64> {
+    let mut name = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = std::fs::read_link("/proc/self/ns/net").ok()?;
+    name.extend(namespace.as_os_str().as_encoded_bytes());
+    Some(xxh3_64(&name))
+}
