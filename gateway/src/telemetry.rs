@@ -82,6 +82,16 @@ pub fn describe() {
         Unit::Bytes,
         "Block bytes loaded and stored by the binary protocol."
     );
+    describe_counter!(
+        "ultrakv_binary_keys_total",
+        Unit::Count,
+        "Keys of chains received by the binary protocol."
+    );
+    describe_gauge!(
+        "ultrakv_binary_handles",
+        Unit::Count,
+        "Open handles of chains that the binary protocol has resolved."
+    );
     describe_resp();
     describe_admission();
     describe_tasks();

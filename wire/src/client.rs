@@ -6,8 +6,10 @@
 use bytes::{Buf as _, BufMut as _};
 use thiserror::Error;
 
-/// The version that this build speaks.
+/// The first version, which every build speaks.
 pub const VERSION: u32 = 1;
+/// The latest version that this build speaks.
+pub const VERSION_MAX: u32 = 2;
 /// The first byte of every frame. No HTTP request and no TLS record begins with it.
 pub const MAGIC: u8 = 0xB5;
 /// The protocol's name in a TLS handshake.
@@ -168,6 +170,16 @@ pub struct Chain<'a> {
     pub items: Vec<Item>,
 }
 
+/// In version 2, the keys before those of a [`Chain`], which the node has resolved earlier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Prefix {
+    /// The node's number for the earlier chain; 0 for none.
+    pub handle: u64,
+    /// How many of its keys come first.
+    pub kept: usize,
+}
+
 /// One block to load or store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Item {
@@ -182,19 +194,36 @@ pub struct Item {
 }
 
 impl<'a> Chain<'a> {
-    /// Parses the body of a request of this kind.
+    /// Parses the body of a version 1 request of this kind.
     ///
     /// # Errors
     /// For anything that [`Chain::encode`] cannot have written within the limits.
-    pub fn parse(kind: Kind, mut body: &'a [u8]) -> Result<Self, Malformed> {
+    pub fn parse(kind: Kind, body: &'a [u8]) -> Result<Self, Malformed> {
+        Self::parse_version(VERSION, kind, body).map(|(_, chain)| chain)
+    }
+
+    /// Parses the body of a request of this version and kind. The items count their positions from the start of the prefix.
+    ///
+    /// # Errors
+    /// For anything that breaks the format or its limits.
+    pub fn parse_version(
+        version: u32,
+        kind: Kind,
+        mut body: &'a [u8],
+    ) -> Result<(Prefix, Self), Malformed> {
         let body = &mut body;
         let options_bytes = count(body)?;
         if options_bytes > JSON_BYTES_MAX {
             return Err(Malformed::TooLong(JSON_BYTES_MAX));
         }
         let options = take(body, options_bytes)?;
+        let mut prefix = Prefix::default();
+        if version > VERSION {
+            (prefix.handle, prefix.kept) = (body.try_get_u64_le()?, count(body)?);
+        }
         let key_count = count(body)?;
-        if !(1..=KEYS_MAX).contains(&key_count) {
+        let length = key_count.saturating_add(prefix.kept);
+        if !(1..=KEYS_MAX).contains(&length) {
             return Err(Malformed::KeyCount);
         }
         let mut lengths = take(body, 2 * key_count)?;
@@ -209,7 +238,7 @@ impl<'a> Chain<'a> {
         if item_count.checked_mul(ITEM_BYTES) != Some(body.len()) {
             return Err(Malformed::Length);
         }
-        let mut items: Vec<Item> = Vec::with_capacity(item_count.min(key_count));
+        let mut items: Vec<Item> = Vec::with_capacity(item_count.min(length));
         while !body.is_empty() {
             let item = Item {
                 index: body.try_get_u32_le()?,
@@ -217,7 +246,7 @@ impl<'a> Chain<'a> {
                 offset: body.try_get_u64_le()?,
                 length: body.try_get_u64_le()?,
             };
-            if item.position() >= key_count
+            if item.position() >= length
                 || items.last().is_some_and(|last| last.index >= item.index)
                 || item.region == 0 && item.offset != 0
             {
@@ -225,14 +254,17 @@ impl<'a> Chain<'a> {
             }
             items.push(item);
         }
-        Ok(Self {
-            options,
-            keys,
-            items,
-        })
+        Ok((
+            prefix,
+            Self {
+                options,
+                keys,
+                items,
+            },
+        ))
     }
 
-    /// The body of a request of this kind.
+    /// The body of a version 1 request of this kind.
     #[must_use]
     pub fn encode(&self, kind: Kind) -> Vec<u8> {
         let mut body = Vec::new();
@@ -395,6 +427,29 @@ mod tests {
         assert_eq!(parse_head(*head), Ok((Kind::Load, body.len())));
         assert_eq!(Chain::parse(Kind::Load, body), Ok(load()));
         assert_eq!(Kind::Load.frame(&load().encode(Kind::Load)), GOLDEN);
+    }
+
+    #[test]
+    fn reads_the_golden_frame_of_version_2() {
+        let (head, body) = include_bytes!("client-v2-load.bin")
+            .split_first_chunk()
+            .unwrap();
+        assert_eq!(parse_head(*head), Ok((Kind::Load, body.len())));
+        let prefix = Prefix {
+            handle: 0x0102_0304_0506_0708,
+            kept: 2,
+        };
+        let chain = Chain {
+            keys: vec![b"def"],
+            ..load()
+        };
+        assert_eq!(
+            Chain::parse_version(2, Kind::Load, body),
+            Ok((prefix, chain))
+        );
+        for length in 0..body.len() {
+            assert!(Chain::parse_version(2, Kind::Load, &body[..length]).is_err());
+        }
     }
 
     #[test]

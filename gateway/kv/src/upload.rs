@@ -1,4 +1,4 @@
-//! Receives one block from any transport, straight into reserved pages where that is possible.
+//! Receives a block, or a run of small ones, from any transport, straight into reserved pages where that is possible.
 //!
 //! Reserved pages are taken from the cache before the bytes are there, so they are lent only to fast senders, and only a quarter
 //! of the budget at a time. A sender that slows down is moved to the heap, where it costs what it has really sent and holds up
@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
 use ultrakv_cache::{Checksum, PutRefusal};
-use ultrakv_cluster::block::Ack;
+use ultrakv_cluster::block::{Ack, ChainWriter};
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 
 use crate::KvState;
 
 /// A sender is fast while it delivers `STRIDE_BYTES` within `STRIDE_TIME`.
-const STRIDE_BYTES: usize = 1 << 20;
+pub(crate) const STRIDE_BYTES: usize = 1 << 20;
 const STRIDE_TIME: Duration = Duration::from_millis(250);
 /// An upload waits for its share of the quarter a millisecond for so many bytes, and two seconds at most. Then it goes to the
 /// heap, where small blocks cost little.
@@ -43,6 +43,11 @@ pub(crate) trait Source: Send {
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<Result<usize, Problem>>;
+
+    /// Copies at least one byte into `pages` and adds it to the checksum, in one pass, and returns how many. None if it cannot.
+    fn copy_at_once(&mut self, _pages: &mut [u8], _checksum: &mut Checksum) -> Option<usize> {
+        None
+    }
 }
 
 /// A block that is already in memory.
@@ -117,25 +122,35 @@ enum Sink {
     Discard(Stored, Vec<u8>),
 }
 
-/// One block on its way in. Dropping it stores nothing.
-pub(crate) struct Upload<'a> {
-    state: &'a KvState,
-    domain: &'a Domain,
-    put: BlockPut,
-    ack: Ack,
-    deadline: Deadline,
+/// One block of an upload.
+struct Incoming {
     sink: Sink,
     length: usize,
     received: usize,
+}
+
+/// Consecutive blocks on their way in. Dropping it stores nothing.
+pub(crate) struct Upload<'a> {
+    state: &'a KvState,
+    domain: &'a Domain,
+    /// Their headers are unsealed and their payloads empty.
+    puts: Vec<BlockPut>,
+    blocks: Vec<Incoming>,
+    /// The block that is being received.
+    current: usize,
+    ack: Ack,
+    deadline: Deadline,
     /// The checksum that the client can compute; none if it sends none.
     checksum: Option<Checksum>,
     /// Held while the sender is fast.
     share: Option<OwnedSemaphorePermit>,
+    /// When the present stride must be complete.
+    stride_ends: Instant,
     heap: Option<OwnedSemaphorePermit>,
 }
 
 impl<'a> Upload<'a> {
-    /// Finds room for the block that `put` describes. Its header is unsealed and its payload empty.
+    /// Finds room for the block that `put` describes, which is placed by its slot.
     pub(crate) async fn begin(
         state: &'a KvState,
         domain: &'a Domain,
@@ -144,45 +159,95 @@ impl<'a> Upload<'a> {
         deadline: Deadline,
     ) -> Result<Self, PutError> {
         let share = state.pools.share(put.header.payload_bytes).await;
-        let admission = if share.is_some() && ack != Ack::Committed {
-            retry(state, deadline, || {
+        let mut admission = None;
+        if share.is_some() && ack != Ack::Committed {
+            admission = retry(state, deadline, || {
                 state.cluster.reserve(domain, &put, deadline)
             })
-            .await?
-        } else {
-            None
-        };
-        let (sink, share) = match admission {
-            Some(Admission::Pages(writer)) => (Sink::Pages(writer), share),
-            Some(Admission::Settled(stored)) => (Sink::Discard(stored, Vec::new()), None),
-            None => (Sink::Heap(Vec::new()), share),
-        };
-        Ok(Self {
-            state,
-            domain,
-            length: usize::try_from(put.header.payload_bytes).unwrap_or(usize::MAX),
-            put,
-            ack,
-            deadline,
-            sink,
-            received: 0,
-            checksum: None,
+            .await?;
+        }
+        let upload = Self::new(
+            (state, domain),
+            vec![put],
+            admission.map(|it| vec![it]),
             share,
-            heap: None,
-        })
+            deadline,
+        );
+        Ok(Self { ack, ..upload })
     }
 
-    /// The outcome, if it does not depend on the bytes.
-    pub(crate) const fn settled(&self) -> Option<Stored> {
-        match self.sink {
-            Sink::Discard(stored, _) => Some(stored),
-            Sink::Pages(_) | Sink::Heap(_) => None,
+    /// Finds room for the leading blocks of a run of a chain, which has at most [`STRIDE_BYTES`] or one block. See [`Self::len`].
+    pub(crate) async fn begin_run(
+        (state, domain): (&'a KvState, &'a Domain),
+        writer: &ChainWriter,
+        run: Vec<BlockPut>,
+        deadline: Deadline,
+    ) -> Result<Self, PutError> {
+        let share = state
+            .pools
+            .share(run.iter().map(|put| put.header.payload_bytes).sum())
+            .await;
+        let mut admissions = None;
+        if share.is_some() {
+            admissions = retry(state, deadline, || writer.reserve(&run, deadline)).await?;
+        }
+        Ok(Self::new((state, domain), run, admissions, share, deadline))
+    }
+
+    fn new(
+        (state, domain): (&'a KvState, &'a Domain),
+        mut puts: Vec<BlockPut>,
+        admissions: Option<Vec<Admission>>,
+        share: Option<OwnedSemaphorePermit>,
+        deadline: Deadline,
+    ) -> Self {
+        puts.truncate(admissions.as_ref().map_or(usize::MAX, Vec::len));
+        let mut admissions = admissions.into_iter().flatten();
+        let blocks = puts.iter().map(|put| Incoming {
+            sink: match admissions.next() {
+                Some(Admission::Pages(writer)) => Sink::Pages(writer),
+                Some(Admission::Settled(stored)) => Sink::Discard(stored, Vec::new()),
+                None => Sink::Heap(Vec::new()),
+            },
+            length: usize::try_from(put.header.payload_bytes).unwrap_or(usize::MAX),
+            received: 0,
+        });
+        let blocks: Vec<Incoming> = blocks.collect();
+        Self {
+            state,
+            domain,
+            share: share.filter(|_| {
+                blocks
+                    .iter()
+                    .any(|it| !matches!(it.sink, Sink::Discard(..)))
+            }),
+            puts,
+            blocks,
+            current: 0,
+            ack: Ack::One,
+            deadline,
+            checksum: None,
+            stride_ends: Instant::now() + STRIDE_TIME,
+            heap: None,
         }
     }
 
-    /// Whether a commit only has to tell the shard, and the block is so small that this is much of its cost.
-    pub(crate) const fn is_quick_to_commit(&self) -> bool {
-        matches!(self.sink, Sink::Pages(_)) && self.length <= STRIDE_BYTES
+    /// How many blocks it has room for.
+    pub(crate) const fn len(&self) -> usize {
+        self.blocks.len()
+    }
+
+    /// Goes on to the next block of a run.
+    pub(crate) const fn next_block(&mut self) {
+        self.current += 1;
+    }
+
+    /// The block's outcome, if it does not depend on the bytes.
+    pub(crate) fn settled(&self) -> Option<Stored> {
+        match self.blocks.get(self.current)?.sink {
+            Sink::Discard(stored, _) => Some(stored),
+            Sink::Pages(_) | Sink::Heap(_) => None,
+        }
     }
 
     /// Reads the whole block. It gives up if no byte arrives for `stall`. With `is_checked` it also computes the checksum
@@ -194,30 +259,32 @@ impl<'a> Upload<'a> {
         stall: Duration,
     ) -> Result<(), Problem> {
         self.checksum = is_checked.then(Checksum::default);
-        loop {
+        while let Some(block) = self.blocks.get(self.current) {
             let is_fast = self.share.is_some();
-            let (stride, wait) = if is_fast {
-                (STRIDE_BYTES, STRIDE_TIME)
-            } else {
-                (1, stall)
+            let until = block
+                .length
+                .min(block.received + if is_fast { STRIDE_BYTES } else { 1 });
+            let is_last = until == block.length;
+            let wait = match is_fast {
+                true => self.stride_ends.saturating_duration_since(Instant::now()),
+                false => stall,
             };
-            let until = self.length.min(self.received + stride);
             match timeout(
                 wait,
                 poll_fn(|context| self.poll_until(context, source, until)),
             )
             .await
             {
+                Ok(read) if is_last => return read,
                 Ok(read) => read?,
                 Err(_) if is_fast => self.slow_down()?,
                 Err(_) => return Err(body_too_slow()),
             }
-            if self.received == self.length {
-                return Ok(());
-            }
             // Shared memory is always ready, and other tasks must get their turn.
             tokio::task::yield_now().await;
+            self.stride_ends = Instant::now() + STRIDE_TIME;
         }
+        Ok(())
     }
 
     /// Waits for something else of the sender's, without holding pages for long.
@@ -226,7 +293,7 @@ impl<'a> Upload<'a> {
         sent: impl Future<Output = Result<T, Problem>>,
     ) -> Result<T, Problem> {
         let mut sent = pin!(sent);
-        if let Ok(outcome) = timeout(STRIDE_TIME, &mut sent).await {
+        if let Ok(outcome) = timeout_at(self.stride_ends, &mut sent).await {
             return outcome;
         }
         self.slow_down()?;
@@ -246,25 +313,58 @@ impl<'a> Upload<'a> {
             .documented_as("E004"))
     }
 
-    /// Stores what was received.
-    pub(crate) async fn commit(self) -> Result<Stored, PutError> {
-        let mut payload = match self.sink {
+    /// Stores the block of [`Self::begin`].
+    pub(crate) async fn commit(mut self) -> Result<Stored, PutError> {
+        let (put, block) = self
+            .puts
+            .pop()
+            .zip(self.blocks.pop())
+            .ok_or(PutRefusal::Malformed)?;
+        let put = match block.sink {
             Sink::Pages(writer) => return writer.commit(self.deadline).await,
             Sink::Discard(stored, _) => return Ok(stored),
-            Sink::Heap(payload) => payload,
+            Sink::Heap(payload) => sealed(put, payload).await,
         };
-        payload.truncate(self.received);
-        let mut put = self.put;
-        let mut checksum = put.header.begin_checksum(&put.address.key);
-        for chunk in payload.chunks(Checksum::CHUNK_BYTES) {
-            checksum.update(chunk);
-            tokio::task::consume_budget().await;
-        }
-        put.header.checksum = checksum.finish();
-        put.payload = payload.into();
         let (cluster, deadline) = (&self.state.cluster, self.deadline);
         let put = || cluster.put_with(self.domain, put.clone(), self.ack, deadline);
         retry(self.state, deadline, put).await
+    }
+
+    /// Stores the first `count` blocks of [`Self::begin_run`].
+    pub(crate) async fn commit_run(
+        mut self,
+        writer: &mut ChainWriter,
+        count: usize,
+    ) -> Result<Vec<Stored>, PutError> {
+        self.puts.truncate(count);
+        let (mut admissions, mut collected) = (Vec::new(), Vec::new());
+        for (put, block) in self.puts.iter().zip(self.blocks) {
+            admissions.push(match block.sink {
+                Sink::Pages(pages) => Some(Admission::Pages(pages)),
+                Sink::Discard(stored, _) => Some(Admission::Settled(stored)),
+                Sink::Heap(payload) => {
+                    collected.push(sealed(put.clone(), payload).await);
+                    None
+                }
+            });
+        }
+        if collected.is_empty() {
+            let admissions = admissions.into_iter().flatten().collect();
+            return writer.commit(&self.puts, admissions, self.deadline).await;
+        }
+        let mut outcomes = writer.put(&collected, self.deadline).await;
+        for _ in 0..RETRIES_MAX {
+            if !may_retry(self.state, self.deadline, outcomes.as_ref().err().copied()).await {
+                break;
+            }
+            outcomes = writer.put(&collected, self.deadline).await;
+        }
+        let mut outcomes = outcomes?.into_iter();
+        let outcomes = admissions.into_iter().map(|admission| match admission {
+            Some(Admission::Settled(stored)) => stored,
+            _ => outcomes.next().unwrap_or(Stored::NotAdmitted),
+        });
+        Ok(outcomes.collect())
     }
 
     fn poll_until(
@@ -273,57 +373,80 @@ impl<'a> Upload<'a> {
         source: &mut dyn Source,
         until: usize,
     ) -> Poll<Result<(), Problem>> {
-        while self.received < until {
-            let wanted = (self.length - self.received).min(Checksum::CHUNK_BYTES);
+        while let Some(block) = self
+            .blocks
+            .get_mut(self.current)
+            .filter(|it| it.received < until)
+        {
+            let wanted = (block.length - block.received).min(Checksum::CHUNK_BYTES);
             let mut polled = Poll::Pending;
-            let mut read = |buffer: &mut [u8]| {
+            let mut read = |buffer: &mut [u8], mut stored: Option<&mut Checksum>| {
+                let at_once = stored.as_deref_mut().filter(|_| self.checksum.is_none());
+                if let Some(length) = at_once.and_then(|stored| source.copy_at_once(buffer, stored))
+                {
+                    polled = Poll::Ready(Ok(length));
+                    return length;
+                }
                 polled = source.poll_read(context, buffer);
                 let Poll::Ready(Ok(length)) = polled else {
                     return 0;
                 };
-                if let Some(checksum) = &mut self.checksum {
-                    checksum.update(buffer.split_at(length).0);
-                }
+                let checksums = self.checksum.as_mut().into_iter().chain(stored);
+                checksums.for_each(|checksum| checksum.update(buffer.split_at(length).0));
                 length
             };
-            match &mut self.sink {
+            match &mut block.sink {
                 Sink::Pages(writer) => writer
-                    .write_with(read)
+                    .copy_with(|pages, stored| read(pages, Some(stored)))
                     .map_err(|error| device_failed(&error))?,
                 Sink::Heap(payload) => {
-                    let end = self.received + wanted;
+                    let end = block.received + wanted;
                     self.state
                         .pools
                         .take_heap(end - payload.len(), &mut self.heap)?;
                     payload.resize(end, 0);
-                    read(payload.split_at_mut(self.received).1);
+                    read(payload.split_at_mut(block.received).1, None);
                 }
                 Sink::Discard(_, buffer) => {
                     buffer.resize(wanted, 0);
-                    read(buffer);
+                    read(buffer, None);
                 }
             }
-            self.received += ready!(polled)?;
+            block.received += ready!(polled)?;
         }
         Poll::Ready(Ok(()))
     }
 
     /// Gives up the pages and the share of a sender that is not fast.
     fn slow_down(&mut self) -> Result<(), Problem> {
-        self.sink = match std::mem::replace(&mut self.sink, Sink::Heap(Vec::new())) {
-            Sink::Pages(writer) => {
-                self.state.pools.take_heap(self.received, &mut self.heap)?;
-                Sink::Heap(
-                    writer
-                        .into_written()
-                        .map_err(|error| device_failed(&error))?,
-                )
-            }
-            sink => sink,
-        };
+        for block in &mut self.blocks {
+            block.sink = match std::mem::replace(&mut block.sink, Sink::Heap(Vec::new())) {
+                Sink::Pages(writer) => {
+                    self.state.pools.take_heap(block.received, &mut self.heap)?;
+                    Sink::Heap(
+                        writer
+                            .into_written()
+                            .map_err(|error| device_failed(&error))?,
+                    )
+                }
+                sink => sink,
+            };
+        }
         self.share = None;
         Ok(())
     }
+}
+
+/// A block with the payload that was collected for it.
+async fn sealed(mut put: BlockPut, payload: Vec<u8>) -> BlockPut {
+    let mut checksum = put.header.begin_checksum(&put.address.key);
+    for chunk in payload.chunks(Checksum::CHUNK_BYTES) {
+        checksum.update(chunk);
+        tokio::task::consume_budget().await;
+    }
+    put.header.checksum = checksum.finish();
+    put.payload = payload.into();
+    put
 }
 
 fn device_failed(error: &impl ToString) -> Problem {
@@ -337,14 +460,23 @@ async fn retry<T, F: Future<Output = Result<T, PutError>>>(
     attempt: impl Fn() -> F,
 ) -> Result<T, PutError> {
     for _ in 0..RETRIES_MAX {
-        match attempt().await {
-            Err(PutError::Refused(PutRefusal::NoRoom) | PutError::Request(RequestError::Busy))
-                if state.clock.remaining(deadline) > 2 * RETRY_PAUSE =>
-            {
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-            outcome => return outcome,
+        let outcome = attempt().await;
+        if !may_retry(state, deadline, outcome.as_ref().err().copied()).await {
+            return outcome;
         }
     }
     attempt().await
+}
+
+/// Whether an attempt that failed like this is worth another, after the pause that it makes.
+async fn may_retry(state: &KvState, deadline: Deadline, error: Option<PutError>) -> bool {
+    let is_full = matches!(
+        error,
+        Some(PutError::Refused(PutRefusal::NoRoom) | PutError::Request(RequestError::Busy))
+    );
+    let may_retry = is_full && state.clock.remaining(deadline) > 2 * RETRY_PAUSE;
+    if may_retry {
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    may_retry
 }

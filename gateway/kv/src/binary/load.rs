@@ -4,17 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::BufMut as _;
-use ultrakv_cache::{BlockHeader, BlockKey};
+use ultrakv_cache::{BlockHeader, BlockKey, Checksum};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, Kind};
 
 use super::namespace::Request;
 use super::session::Session;
-use crate::blocks::verify;
+use crate::blocks::verify_with;
 
 /// A load leases, decodes and relays a window of blocks at a time: this many bytes or a 32nd of the budget, or one block.
 const WINDOW_BYTES_MAX: u64 = 16 << 20;
 const WINDOW_BLOCKS_MAX: usize = 1_024;
+/// The buffers of a load up to this size are likely to be in the processor's cache, and to be read from there.
+const CACHED_BYTES_MAX: u64 = 4 << 20;
 
 impl Session {
     pub(super) async fn load(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
@@ -39,10 +41,15 @@ impl Session {
         let budget_bytes = cluster.cache().bytes_max();
         let addresses = request.item_addresses();
         let is_one_window = window_length(&request.items, window_bytes) == addresses.len();
+        let used = request.used_by_transfer();
+        let used = used.or(Some(addresses.as_slice()).filter(|_| !is_one_window));
         let mut is_resident = Vec::new();
-        if !is_one_window {
-            is_resident = cluster.touch(domain, &addresses, deadline).await?;
+        if let Some(used @ [_, ..]) = used {
+            is_resident = cluster.touch(domain, used, deadline).await?;
         }
+        let is_use = used.is_none();
+        let bytes = request.items.iter().map(|item| item.length);
+        let is_streamed = bytes.fold(0, u64::saturating_add) > CACHED_BYTES_MAX;
         let (mut items, mut addresses) = (request.items.as_slice(), addresses.as_slice());
         let mut loaded = 0_u32;
         while !items.is_empty() {
@@ -50,9 +57,7 @@ impl Session {
             let (window, wanted);
             ((window, items), (wanted, addresses)) =
                 (items.split_at(length), addresses.split_at(length));
-            let blocks = cluster
-                .lend(domain, wanted, is_one_window, deadline)
-                .await?;
+            let blocks = cluster.lend(domain, wanted, is_use, deadline).await?;
             let later = addresses
                 .iter()
                 .zip(is_resident.iter().skip(request.items.len() - items.len()));
@@ -60,7 +65,7 @@ impl Session {
                 .filter(|(_, is_resident)| !**is_resident)
                 .map(|(address, _)| address);
             cluster.cache().read_ahead(domain, absent);
-            let mut sending = SendReservation::new(&shared.sending_bytes);
+            let (mut sending, mut loaded_bytes) = (SendReservation::new(&shared.sending_bytes), 0);
             for ((item, address), block) in window.iter().zip(wanted).zip(blocks) {
                 let Some(block) = block else {
                     items = &[];
@@ -68,11 +73,14 @@ impl Session {
                 };
                 let header = block.header;
                 if header.payload_bytes > item.length {
+                    request.count(Kind::Load.name(), loaded_bytes);
                     return Err(too_small(item, header.payload_bytes));
                 }
                 let frame = block_frame(item, &address.key, &header).into();
                 if let Some(mut range) = self.regions.range(item)? {
-                    if !verify(&address.key, &block, |chunk| range.write(chunk)).await {
+                    let copy =
+                        |chunk: &[u8], sum: &mut Checksum| range.write(chunk, sum, is_streamed);
+                    if !verify_with(&address.key, &block, copy).await {
                         items = &[];
                         break;
                     }
@@ -86,9 +94,9 @@ impl Session {
                         .for_each(|extent| self.socket.queue(extent));
                     sending.add(header.payload_bytes);
                 }
-                request.count(Kind::Load.name(), header.payload_bytes);
-                loaded += 1;
+                (loaded, loaded_bytes) = (loaded + 1, loaded_bytes + header.payload_bytes);
             }
+            request.count(Kind::Load.name(), loaded_bytes);
             if sending.own_bytes > 0 {
                 let is_urgent = || shared.sending_bytes.load(Ordering::Relaxed) > budget_bytes / 4;
                 self.socket.flush(is_urgent).await?;

@@ -3,7 +3,9 @@
 //! `docs/binary-protocol.md` is the specification, and `ultrakv_wire::client` parses the frames.
 
 mod gpu;
+mod handles;
 mod load;
+mod locate;
 mod namespace;
 mod region;
 mod session;
@@ -19,11 +21,13 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use ultrakv_gateway_core::gate::Gate;
 use ultrakv_gateway_core::server::{BinaryHandler, Client, Transport};
-use ultrakv_wire::client::VERSION;
+use ultrakv_wire::Entropy;
+use ultrakv_wire::client::{VERSION, VERSION_MAX};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use self::handles::Handles;
 use self::region::OpenRegions;
 use crate::KvState;
 
@@ -35,6 +39,8 @@ struct Shared {
     state: KvState,
     gate: Gate,
     regions: OpenRegions,
+    handles: Arc<Handles>,
+    entropy: Entropy,
     /// Bytes of blocks that are leased until a socket has taken them.
     sending_bytes: AtomicU64,
 }
@@ -47,6 +53,8 @@ impl BinaryProtocol {
             state,
             gate,
             regions: OpenRegions::default(),
+            handles: Arc::default(),
+            entropy: Entropy::machine(),
             sending_bytes: AtomicU64::new(0),
         }))
     }
@@ -65,8 +73,10 @@ pub(crate) fn router() -> OpenApiRouter<KvState> {
 /// How to reach this node and its cluster by the binary protocol.
 #[derive(Debug, Serialize, ToSchema)]
 struct NodesAnswer {
-    /// The version of the protocol.
+    /// The version of the protocol that a client speaks unless it asks for a later one.
     version: u32,
+    /// The latest version that this node speaks.
+    version_max: u32,
     /// The id of the node that answers.
     node: String,
     /// Whether its port needs TLS.
@@ -93,7 +103,7 @@ struct NodeAddress {
 }
 
 impl NodesAnswer {
-    fn of(state: &KvState) -> Self {
+    fn of(state: &KvState, version: u32) -> Self {
         let nodes = state
             .cluster
             .endpoints()
@@ -105,7 +115,8 @@ impl NodesAnswer {
         let mut gpus = state.cluster.cache().gpus();
         gpus.retain(|gpu| gpu.loss().is_none());
         Self {
-            version: VERSION,
+            version,
+            version_max: VERSION_MAX,
             node: state.cluster.node_id().to_string(),
             tls: state.settings.http.tls_cert.is_some(),
             local: state.local_socket.as_deref().map(str::to_owned),
@@ -124,5 +135,5 @@ impl NodesAnswer {
     responses((status = 200, description = "This node's transports, and the members that are up.", body = NodesAnswer)),
 )]
 async fn nodes(State(state): State<KvState>) -> axum::Json<NodesAnswer> {
-    axum::Json(NodesAnswer::of(&state))
+    axum::Json(NodesAnswer::of(&state, VERSION))
 }

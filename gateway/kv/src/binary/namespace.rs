@@ -1,5 +1,6 @@
 //! Turns the options and keys of a request into a domain and block addresses.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -10,13 +11,17 @@ use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Admitted;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::client::{Chain, Item};
+use ultrakv_wire::client::{Chain, Item, Kind, Prefix, VERSION};
 
+use super::Shared;
+use super::handles::Resolved;
 use crate::KvState;
 use crate::blocks::next_use;
 use crate::name::SALT_BYTES_MAX;
 
 const MODEL_BYTES_MAX: usize = 1_024;
+/// The keys that a lookup hashes before it first looks.
+const LOOKUP_KEYS_FIRST: usize = 256;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -29,6 +34,32 @@ struct Options {
     ttl_ms: Option<u64>,
     next_use_ms: Option<u32>,
     prefetch: Option<bool>,
+    keep: Option<bool>,
+    start: Option<usize>,
+}
+
+impl Options {
+    fn parse(json: &[u8], version: u32) -> Result<Self, Problem> {
+        let options: Self = parse_json(json).map_err(|problem| invalid(problem.detail()))?;
+        if !(1..=MODEL_BYTES_MAX).contains(&options.model.len()) {
+            return Err(invalid(&format!(
+                "model must be 1 to {MODEL_BYTES_MAX} bytes"
+            )));
+        }
+        if options
+            .salt
+            .as_ref()
+            .is_some_and(|salt| salt.len() > SALT_BYTES_MAX)
+        {
+            return Err(invalid(&format!(
+                "salt must be at most {SALT_BYTES_MAX} bytes"
+            )));
+        }
+        if version == VERSION && (options.keep.is_some() || options.start.is_some()) {
+            return Err(invalid("keep and start need version 2 of the protocol"));
+        }
+        Ok(options)
+    }
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -114,8 +145,13 @@ impl Layout {
 /// An admitted request about a chain.
 pub(super) struct Request {
     pub(super) domain: Domain,
-    /// Of every key of the chain.
-    pub(super) addresses: Vec<BlockAddress>,
+    /// The chain is the first `length` addresses of this one.
+    resolved: Arc<Resolved>,
+    length: usize,
+    has_handle: bool,
+    /// `LOCATE`: the first position to look up, and whether to return a handle.
+    pub(super) start: usize,
+    pub(super) keep: bool,
     pub(super) items: Vec<Item>,
     pub(super) layout: BlockLayout,
     /// The length of every block, if a layout was declared.
@@ -129,25 +165,21 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn resolve(
-        state: &KvState,
+    /// Also returns the last keys of a lookup, if it may end before them. See [`Self::extend`].
+    pub(super) fn resolve<'a>(
+        shared: &Shared,
         caller: &Caller,
-        chain: Chain<'_>,
+        (version, kind): (u32, Kind),
+        (prefix, mut chain): (Prefix, Chain<'a>),
         admitted: Admitted,
-    ) -> Result<Self, Problem> {
-        let options: Options =
-            parse_json(chain.options).map_err(|problem| invalid(problem.detail()))?;
-        let salt = options.salt.as_deref();
-        if !(1..=MODEL_BYTES_MAX).contains(&options.model.len()) {
-            return Err(invalid(&format!(
-                "model must be 1 to {MODEL_BYTES_MAX} bytes"
-            )));
+    ) -> Result<(Self, Vec<&'a [u8]>), Problem> {
+        let (state, options) = (&shared.state, Options::parse(chain.options, version)?);
+        let (salt, start) = (options.salt.as_deref(), options.start.unwrap_or(0));
+        if start >= prefix.kept + chain.keys.len() {
+            return Err(invalid("start must be less than the chain's length"));
         }
-        if salt.is_some_and(|salt| salt.len() > SALT_BYTES_MAX) {
-            return Err(invalid(&format!(
-                "salt must be at most {SALT_BYTES_MAX} bytes"
-            )));
-        }
+        metrics::counter!("ultrakv_binary_keys_total")
+            .increment(u64::try_from(chain.keys.len()).unwrap_or(0));
         let unsized_layout = || invalid("the layout has a dimension of 0, or its size overflows");
         let shape = options
             .layout
@@ -171,9 +203,17 @@ impl Request {
         let timeout = options
             .timeout_ms
             .map_or(Duration::MAX, Duration::from_millis);
-        Ok(Self {
+        let has_handle = prefix != Prefix::default();
+        let mut request = Self {
             domain,
-            addresses: namespace.chain(chain.keys.into_iter()),
+            resolved: match has_handle {
+                true => shared.handles.get(prefix.handle, &namespace, prefix.kept)?,
+                false => Arc::new(Resolved::new(namespace, Vec::new())),
+            },
+            length: prefix.kept,
+            has_handle,
+            start,
+            keep: options.keep.unwrap_or(false),
             items: chain.items,
             layout,
             block_bytes: shape.map(|shape| shape.block_bytes),
@@ -185,7 +225,55 @@ impl Request {
             next_use_ms: next_use(options.next_use_ms)?,
             prefetch: options.prefetch.unwrap_or(false),
             admitted,
-        })
+        };
+        let may_end_early =
+            version > VERSION && kind == Kind::Locate && !request.keep && !request.prefetch;
+        let first = if may_end_early {
+            start + LOOKUP_KEYS_FIRST
+        } else {
+            usize::MAX
+        };
+        let unresolved = chain.keys.split_off(first.min(chain.keys.len()));
+        request.extend(&chain.keys);
+        Ok((request, unresolved))
+    }
+
+    /// Appends keys to the chain.
+    pub(super) fn extend(&mut self, keys: &[&[u8]]) {
+        if !keys.is_empty() {
+            let (namespace, mut addresses) =
+                (self.resolved.namespace.clone(), self.addresses().to_vec());
+            namespace.extend(&mut addresses, keys.iter().copied());
+            (self.length, self.has_handle) = (addresses.len(), false);
+            self.resolved = Arc::new(Resolved::new(namespace, addresses));
+        }
+    }
+
+    /// Of every key of the chain.
+    pub(super) fn addresses(&self) -> &[BlockAddress] {
+        self.resolved.addresses.split_at(self.length).0
+    }
+
+    /// The chain, for a new handle.
+    pub(super) fn resolved(&self) -> Arc<Resolved> {
+        match self.has_handle {
+            true => Arc::new(Resolved::new(
+                self.resolved.namespace.clone(),
+                self.addresses().to_vec(),
+            )),
+            false => Arc::clone(&self.resolved),
+        }
+    }
+
+    /// For a load by a handle, the blocks that it counts as used: the rest of the handle's chain if it begins a transfer, and else
+    /// none. Eviction thus sees one request, however many loads the transfer takes.
+    pub(super) fn used_by_transfer(&self) -> Option<&[BlockAddress]> {
+        let first = self.items.first().filter(|_| self.has_handle)?.position();
+        let rest = self.resolved.addresses.get(first..);
+        Some(
+            rest.filter(|_| self.resolved.begins_transfer(first))
+                .unwrap_or_default(),
+        )
     }
 
     /// The addresses of the items.
@@ -193,7 +281,7 @@ impl Request {
         let addresses = self
             .items
             .iter()
-            .filter_map(|item| self.addresses.get(item.position()));
+            .filter_map(|item| self.addresses().get(item.position()));
         addresses.copied().collect()
     }
 
@@ -209,7 +297,7 @@ impl Request {
             // A hint that does not arrive is no failure.
             let _ = state
                 .cluster
-                .expect(&self.domain, &self.addresses, ms, self.deadline)
+                .expect(&self.domain, self.addresses(), ms, self.deadline)
                 .await;
         }
     }

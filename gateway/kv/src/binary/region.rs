@@ -1,7 +1,7 @@
 //! Memory that a client on this machine shares with the node.
 //!
-//! The client can change it at any time, so the node never forms a reference to it, and copies through raw pointers. A region that
-//! was never loaded into is read with `pread` instead, which is slower but keeps the client's pages out of the node's resident set.
+//! The client can change it at any time, so the node never forms a reference to it, and copies through raw pointers. Mapped pages
+//! count as resident in the node, so beyond a limit, regions that were never loaded into are read with the slower `pread`.
 
 #![expect(
     unsafe_code,
@@ -19,6 +19,7 @@ use std::task::{Context, Poll};
 use memmap2::{MmapOptions, MmapRaw};
 use parking_lot::Mutex;
 use rustix::fs::{OFlags, SealFlags};
+use ultrakv_cache::Checksum;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::Item;
 
@@ -28,6 +29,8 @@ const REGION_BYTES_MAX: u64 = 64 << 30;
 const CONNECTION_REGIONS_MAX: usize = 64;
 /// Each costs a file descriptor, of those that the listeners leave free.
 const NODE_REGIONS_MAX: usize = 256;
+/// While all regions together are this small, they are mapped for stores too.
+const MAPPED_BYTES_MAX: usize = 128 << 20;
 /// What `statfs` reports for an ordinary memfd. A write to a hole in a file of huge pages can raise `SIGBUS`.
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
@@ -35,7 +38,8 @@ const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 struct Region {
     file: File,
     map: MmapRaw,
-    was_loaded_into: AtomicBool,
+    /// Whether its bytes are accessed through the mapping.
+    is_mapped: AtomicBool,
 }
 
 /// The regions of all connections by device, inode and size. Connections that register the same file share one mapping, and so
@@ -81,10 +85,15 @@ impl OpenRegions {
             .len(size)
             .map_raw(&file)
             .map_err(invalid)?;
+        let others: usize = open
+            .values()
+            .filter_map(Weak::upgrade)
+            .map(|it| it.map.len())
+            .sum();
         let region = Arc::new(Region {
             file,
             map,
-            was_loaded_into: AtomicBool::new(false),
+            is_mapped: AtomicBool::new(others + size <= MAPPED_BYTES_MAX),
         });
         open.insert(identity, Arc::downgrade(&region));
         Ok(region)
@@ -163,16 +172,16 @@ pub(super) struct Range<'a> {
 }
 
 impl Range<'_> {
-    /// Appends bytes, as far as they fit.
-    pub(super) fn write(&mut self, bytes: &[u8]) {
+    /// Appends bytes, as far as they fit, and adds them to the checksum. See [`Checksum::copy_raw`] for `is_streamed`.
+    pub(super) fn write(&mut self, bytes: &[u8], checksum: &mut Checksum, is_streamed: bool) {
         let length = bytes.len().min(self.end - self.position);
         // SAFETY: `position` is inside the mapping or at its end.
         let to = unsafe { self.region.map.as_mut_ptr().add(self.position) };
         // SAFETY: the `length` bytes at `to` are mapped and writable, and stay so because the file cannot shrink. They do not
         // overlap `bytes`, since the node never shares its own memory. Concurrent writes can only garble the client's own data.
-        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), to, length) };
+        unsafe { checksum.copy_raw((bytes.as_ptr(), to), length, is_streamed) };
         self.position += length;
-        self.region.was_loaded_into.store(true, Ordering::Relaxed);
+        self.region.is_mapped.store(true, Ordering::Relaxed);
     }
 }
 
@@ -185,7 +194,7 @@ impl Source for Range<'_> {
         let (start, length) = (self.position, buffer.len().min(self.end - self.position));
         let (buffer, _) = buffer.split_at_mut(length);
         self.position += length;
-        if !self.region.was_loaded_into.load(Ordering::Relaxed) {
+        if !self.region.is_mapped.load(Ordering::Relaxed) {
             let offset = u64::try_from(start).unwrap_or(u64::MAX);
             let read = self.region.file.read_exact_at(buffer, offset);
             return Poll::Ready(read.map(|()| length).map_err(invalid));
@@ -196,6 +205,18 @@ impl Source for Range<'_> {
         // afterwards and fails the client's checksum.
         unsafe { std::ptr::copy_nonoverlapping(from, buffer.as_mut_ptr(), length) };
         Poll::Ready(Ok(length))
+    }
+
+    fn copy_at_once(&mut self, pages: &mut [u8], checksum: &mut Checksum) -> Option<usize> {
+        if !self.region.is_mapped.load(Ordering::Relaxed) {
+            return None;
+        }
+        let length = pages.len().min(self.end - self.position);
+        let from = self.region.map.as_ptr().wrapping_add(self.position);
+        // SAFETY: as in `write`. If the client changes the bytes meanwhile, the checksum is still that of the copy.
+        unsafe { checksum.copy_raw((from, pages.as_mut_ptr()), length, true) };
+        self.position += length;
+        Some(length)
     }
 }
 

@@ -1,11 +1,9 @@
 //! A binary protocol session: `HELLO`, then one request at a time.
 
-use std::collections::BTreeMap;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use bytes::BufMut as _;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use ultrakv_gateway_core::auth::Verb;
@@ -13,9 +11,10 @@ use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Credential;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, Transport};
-use ultrakv_wire::client::{CACHED, Chain, GpuPages, Kind, VERSION, parse_head, parse_region};
+use ultrakv_wire::client::{Chain, GpuPages, Kind, VERSION, VERSION_MAX, parse_head, parse_region};
 
 use super::gpu::{self, GpuRegion};
+use super::handles::OwnHandles;
 use super::namespace::Request;
 use super::region::Regions;
 use super::socket::Socket;
@@ -25,6 +24,7 @@ use super::{NodesAnswer, Shared};
 #[derive(Deserialize)]
 struct Hello {
     version: u32,
+    version_max: Option<u32>,
     token: Option<String>,
     service: Option<String>,
 }
@@ -33,6 +33,9 @@ pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
     pub(super) socket: Socket,
     pub(super) regions: Regions,
+    pub(super) handles: OwnHandles,
+    /// The version of the protocol that `HELLO` agreed on.
+    pub(super) version: u32,
     gpu_region: Option<Arc<GpuRegion>>,
     /// A second descriptor of a Unix socket, on a node with GPUs.
     local_socket: Option<Arc<OwnedFd>>,
@@ -54,6 +57,8 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         socket: Socket::new(transport, limits.header_timeout),
         shared: Arc::clone(&shared),
         regions: Regions::default(),
+        handles: OwnHandles::new(Arc::clone(&shared.handles)),
+        version: VERSION,
         gpu_region: None,
         local_socket,
         client,
@@ -113,8 +118,9 @@ impl Session {
             .gate
             .charge(&shared.gate.account(caller.clone()))
             .await?;
-        let chain = Chain::parse(kind, &body).map_err(malformed)?;
-        let request = Request::resolve(&shared.state, &caller, chain, admitted)?;
+        let parsed = Chain::parse_version(self.version, kind, &body).map_err(malformed)?;
+        let (request, unresolved) =
+            Request::resolve(&shared, &caller, (self.version, kind), parsed, admitted)?;
         match kind {
             Kind::Load => self.load(&request).await,
             Kind::Store => self.store(&request).await,
@@ -125,7 +131,7 @@ impl Session {
                 request.hint(&shared.state).await;
                 Ok(Vec::new())
             }
-            _ => self.locate(&request).await,
+            _ => self.locate(request, &unresolved).await,
         }
     }
 
@@ -180,8 +186,11 @@ impl Session {
 
     async fn hello(&mut self, body: &[u8]) -> Result<Vec<u8>, Problem> {
         let hello: Hello = parse_json(body)?;
-        if hello.version != VERSION {
-            let detail = format!("this node speaks version {VERSION}, not {}", hello.version);
+        if !(VERSION..=VERSION_MAX).contains(&hello.version) {
+            let detail = format!(
+                "this node speaks versions {VERSION} to {VERSION_MAX}, not {}",
+                hello.version
+            );
             return Err(Problem::bad_request("version_unknown", detail)
                 .hint("upgrade the node, or use an older client"));
         }
@@ -195,36 +204,11 @@ impl Session {
             .gate
             .authorize(&credential, Verb::Read, Kind::Hello.name())?;
         self.credential = Some(credential);
-        Ok(to_json(&NodesAnswer::of(&self.shared.state)))
-    }
-
-    async fn locate(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
-        let cluster = &self.shared.state.cluster;
-        if request.prefetch {
-            let chain = request.addresses.clone();
-            // A busy prefetcher only costs time.
-            let _busy = cluster
-                .prefetch()
-                .arrived(&request.domain, chain, request.tokens, None);
-        }
-        let locations = cluster.locate(&request.addresses, request.deadline).await?;
-        let mut body = Vec::with_capacity(4 + 2 * locations.len());
-        body.put_u32_le(u32::try_from(locations.len()).unwrap_or(u32::MAX));
-        let (mut numbers, mut nodes) = (BTreeMap::new(), Vec::new());
-        for location in locations {
-            let number = *numbers.entry(location.node).or_insert_with(|| {
-                nodes.push(cluster.endpoint(location.node));
-                // A cluster has at most 1 024 members.
-                u16::try_from(nodes.len() - 1).unwrap_or(0)
-            });
-            body.put_u16_le(if location.is_cached {
-                number | CACHED
-            } else {
-                number
-            });
-        }
-        body.extend(to_json(&nodes));
-        Ok(body)
+        self.version = hello
+            .version_max
+            .unwrap_or(0)
+            .clamp(hello.version, VERSION_MAX);
+        Ok(to_json(&NodesAnswer::of(&self.shared.state, self.version)))
     }
 
     /// Whether the connection ends with this error: it is not authenticated, or the next frame cannot be found.
@@ -252,7 +236,7 @@ fn error_frame(problem: &Problem) -> Vec<u8> {
     Kind::Error.frame(&to_json(&body))
 }
 
-fn to_json(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn to_json(value: &impl Serialize) -> Vec<u8> {
     // Only maps with keys that are not text can fail.
     serde_json::to_vec(value).unwrap_or_default()
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -41,6 +41,8 @@ type FileSlot = Arc<Mutex<Option<OwnedFd>>>;
 pub(super) struct Socket {
     stream: BufReader<Box<dyn Stream>>,
     file: FileSlot,
+    /// The descriptor of a Unix socket, for as long as `stream` owns it.
+    local: Option<RawFd>,
     queued: VecDeque<Bytes>,
     stall: Duration,
     /// Set while a frame is partly read.
@@ -50,6 +52,10 @@ pub(super) struct Socket {
 impl Socket {
     pub(super) fn new(transport: Transport, stall: Duration) -> Self {
         let file = FileSlot::default();
+        let local = match &transport {
+            Transport::Local(stream) => Some(stream.as_raw_fd()),
+            Transport::Network(_) => None,
+        };
         let stream = match transport {
             Transport::Network(stream) => stream,
             Transport::Local(stream) => Box::new(LocalStream {
@@ -60,6 +66,7 @@ impl Socket {
         Self {
             stream: BufReader::with_capacity(BUFFER_BYTES, stream),
             file,
+            local,
             queued: VecDeque::new(),
             stall,
             is_broken: false,
@@ -72,6 +79,27 @@ impl Socket {
             .fill_buf()
             .await
             .is_ok_and(|bytes| !bytes.is_empty())
+    }
+
+    pub(super) const fn is_local(&self) -> bool {
+        self.local.is_some()
+    }
+
+    /// Fails once a local client has shut its side down, after which its memory may hold anything. Unlike a read, it sees past
+    /// requests that are still unread.
+    #[expect(
+        unsafe_code,
+        reason = "the runtime learns of a shutdown only some time later"
+    )]
+    pub(super) fn check_client(&self) -> Result<(), Problem> {
+        let mut socket = libc::pollfd {
+            fd: self.local.ok_or_else(lost)?,
+            events: libc::POLLRDHUP,
+            revents: 0,
+        };
+        // SAFETY: one valid structure, and no wait.
+        let ready = unsafe { libc::poll(&raw mut socket, 1, 0) };
+        (ready == 0).then_some(()).ok_or_else(lost)
     }
 
     /// Whether the stream has lost its place between frames.
@@ -152,6 +180,7 @@ impl Socket {
                 _ => {
                     // Half a block may be out, so nothing may follow it: close the stream, and leave one that refuses writes.
                     self.queued.clear();
+                    self.local = None;
                     self.stream = BufReader::with_capacity(0, Box::new(tokio::io::duplex(1).0));
                     return Err(lost());
                 }

@@ -4,76 +4,43 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
-use ultrakv_cache::{BlockAddress, BlockHeader, Pin, PutRefusal};
-use ultrakv_cluster::block::Ack;
+use ultrakv_cache::placement::Affinity;
+use ultrakv_cache::{BlockHeader, Pin, PutRefusal};
+use ultrakv_cluster::block::ChainWriter;
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::client::{Item, Kind};
+use ultrakv_wire::client::{Item, Kind, VERSION};
 
-use super::gpu::GpuRegion;
+use super::load::window_length;
 use super::namespace::Request;
 use super::session::Session;
 use crate::KvState;
 use crate::blocks::check_block;
-use crate::upload::Upload;
+use crate::upload::{STRIDE_BYTES, Upload};
 
 const NOT_STORED: u8 = 2;
-
-enum Received<'a> {
-    /// The bytes are there and have the client's checksum.
-    Whole(Box<Upload<'a>>),
-    /// The outcome did not depend on the bytes.
-    Settled(Stored),
-}
+/// Small blocks are reserved and committed in runs of up to this many, with at most a stride or a 32nd of the budget.
+const RUN_BLOCKS_MAX: usize = 64;
 
 impl Session {
     pub(super) async fn store(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
         let shared = Arc::clone(&self.shared);
-        let state = &shared.state;
-        let cache = state.cluster.cache();
+        let (state, cache) = (&shared.state, shared.state.cluster.cache());
         check_lengths(request, cache.block_bytes_max())?;
         let gpu_region = self.check_items(request)?;
         let mut outcomes = Vec::with_capacity(request.items.len());
-        let first = request.items.first().map_or(0, Item::position);
-        let (prefix, _) = request.addresses.split_at(first);
-        // Without it the blocks are stored all the same, and evicted in a worse order.
-        let _busy = cache.continue_after(prefix, request.deadline).await;
-        let (mut uncommitted, mut previous) = (None, prefix.last().copied());
-        for (item, address) in request.items.iter().zip(request.item_addresses()) {
-            // The blocks between two items are on other nodes, so a run is linked to the item before it.
-            let parent = match item.position().checked_sub(1) {
-                Some(before) if address.run != address.key => {
-                    request.addresses.get(before).copied()
-                }
-                _ => previous,
-            };
-            previous = Some(address);
-            // Blocks behind a gap could never be part of a prefix.
-            if outcomes.last() == Some(&NOT_STORED) {
-                self.skip(item).await?;
-                request.count(Kind::Store.name(), item.length);
-                outcomes.push(NOT_STORED);
-                continue;
-            }
-            // The shard takes this commit and the next reservation in one turn.
-            let (committed, received) = tokio::join!(
-                biased;
-                commit(uncommitted.take()),
-                self.receive_block(state, request, item, address, parent),
-            );
-            outcomes.extend(committed?);
-            let received = received?;
-            request.count(Kind::Store.name(), item.length);
-            match received {
-                _ if outcomes.last() == Some(&NOT_STORED) => outcomes.push(NOT_STORED),
-                Received::Settled(stored) => outcomes.push(outcome(stored)),
-                Received::Whole(upload) if upload.is_quick_to_commit() => {
-                    uncommitted = Some(upload)
-                }
-                Received::Whole(upload) => outcomes.extend(commit(Some(upload)).await?),
-            }
+        // Blocks behind a gap could never be part of a prefix.
+        while let Some(items @ [_, ..]) = request.items.get(outcomes.len()..)
+            && outcomes.last() != Some(&NOT_STORED)
+        {
+            self.store_branch(state, request, items, &mut outcomes)
+                .await?;
         }
-        outcomes.extend(commit(uncommitted).await?);
+        for item in request.items.get(outcomes.len()..).unwrap_or_default() {
+            self.skip(item).await?;
+            request.count(Kind::Store.name(), item.length);
+            outcomes.push(NOT_STORED);
+        }
         if let Some(region) = gpu_region {
             let addresses = request.item_addresses();
             cache.promote_to_gpu(&request.domain, addresses.iter(), Some(region.uuid()));
@@ -82,71 +49,190 @@ impl Session {
         Ok(outcomes)
     }
 
-    async fn receive_block<'a>(
+    /// Receives the leading items, as far as they are consecutive, go to one node and are stored.
+    async fn store_branch(
         &mut self,
-        state: &'a KvState,
-        request: &'a Request,
-        item: &Item,
-        address: BlockAddress,
-        parent: Option<BlockAddress>,
-    ) -> Result<Received<'a>, Problem> {
-        let put = BlockPut {
-            address,
-            parent: parent.map(|parent| parent.key),
-            depth: item.index,
-            header: BlockHeader::unsealed(request.layout, request.tokens, item.length),
-            payload: Bytes::new(),
-            pin: Pin::None,
-            ttl_ms: request.ttl_ms,
+        state: &KvState,
+        request: &Request,
+        items: &[Item],
+        outcomes: &mut Vec<u8>,
+    ) -> Result<(), Problem> {
+        let Some(first) = items.first() else {
+            return Ok(());
         };
-        if let Some(region) = self.gpu_region(item.region) {
-            return receive_page(state, request, &region, item, put).await;
+        let chain = (request.addresses(), first.position());
+        let writer = state.cluster.write_chain(
+            &request.domain,
+            chain,
+            (first.length, Affinity::Node),
+            request.deadline,
+        );
+        let mut writer = match writer.await {
+            Ok(writer) => writer,
+            Err(error) => return self.decline(error.into(), first, outcomes).await,
+        };
+        let consecutive = items.iter().zip(first.position()..writer.end());
+        let count = consecutive
+            .take_while(|(item, position)| item.position() == *position)
+            .count();
+        let (mut items, _) = items.split_at(count);
+        let run_bytes = u64::try_from(STRIDE_BYTES)
+            .unwrap_or(0)
+            .min(state.cluster.cache().bytes_max() / 32);
+        while !items.is_empty() && outcomes.last() != Some(&NOT_STORED) {
+            let run = items
+                .split_at(window_length(items, run_bytes).min(RUN_BLOCKS_MAX))
+                .0;
+            let before = outcomes.len();
+            self.store_run(state, request, (&mut writer, run), outcomes)
+                .await?;
+            let done = items
+                .split_off(..outcomes.len() - before)
+                .unwrap_or_default();
+            request.count(
+                Kind::Store.name(),
+                done.iter().map(|item| item.length).sum(),
+            );
         }
-        let begin = || Upload::begin(state, &request.domain, put, Ack::One, request.deadline);
-        let stall = state.settings.limits.header_timeout;
-        let range = self.regions.range(item)?;
-        let upload = if let Some(mut range) = range {
-            // With the checksum in hand, nothing else depends on the client.
-            let checksum = u64::from_le_bytes(self.socket.read_array().await?);
-            let mut upload = match begin().await {
-                Ok(upload) => upload,
-                Err(error) => return declined(error).map(Received::Settled),
-            };
-            if let Some(stored) = upload.settled() {
-                return Ok(Received::Settled(stored));
-            }
-            upload.receive(&mut range, true, stall).await?;
-            upload.check(checksum)?;
-            upload
-        } else {
-            // A request that sends nothing reserves nothing.
-            if tokio::time::timeout(stall, self.socket.has_more()).await != Ok(true) {
-                return Err(body_too_slow());
-            }
-            let mut upload = match begin().await {
-                Ok(upload) => upload,
-                Err(error) => {
-                    let stored = declined(error)?;
-                    self.skip(item).await?;
-                    return Ok(Received::Settled(stored));
-                }
-            };
-            upload.receive(&mut self.socket, true, stall).await?;
-            let checksum = upload.wait_for(self.socket.read_array()).await?;
-            upload.check(u64::from_le_bytes(checksum))?;
-            upload
+        writer
+            .publish(items.iter().map(|item| item.length).sum(), request.deadline)
+            .await;
+        Ok(())
+    }
+
+    /// Receives and stores the leading items of a run, at least one.
+    async fn store_run(
+        &mut self,
+        state: &KvState,
+        request: &Request,
+        (writer, run): (&mut ChainWriter, &[Item]),
+        outcomes: &mut Vec<u8>,
+    ) -> Result<(), Problem> {
+        let Some(first) = run.first() else {
+            return Ok(());
         };
-        Ok(Received::Whole(Box::new(upload)))
+        // A request that sends nothing reserves nothing.
+        let stall = state.settings.limits.header_timeout;
+        if self.bytes_on_socket(first) > 0
+            && tokio::time::timeout(stall, self.socket.has_more()).await != Ok(true)
+        {
+            return Err(body_too_slow());
+        }
+        let puts = run
+            .iter()
+            .filter_map(|item| put_of(request, item))
+            .collect();
+        let mut upload =
+            match Upload::begin_run((state, &request.domain), writer, puts, request.deadline).await
+            {
+                Ok(upload) => upload,
+                Err(error) => return self.decline(error, first, outcomes).await,
+            };
+        let (run, _) = run.split_at(upload.len());
+        let (mut whole, mut received) = (0, Ok(()));
+        for item in run {
+            received = self.receive(state, &mut upload, item).await;
+            if received.is_err() {
+                break;
+            }
+            upload.next_block();
+            whole += 1;
+        }
+        // After the copies: the client leaves its memory alone only for as long as it waits.
+        if run.iter().any(|item| self.bytes_on_socket(item) == 0) {
+            self.socket.check_client()?;
+        }
+        let committed = upload.commit_run(writer, whole).await;
+        received?;
+        let stored = committed
+            .or_else(|error| declined(error).map(|()| vec![Stored::NotAdmitted; whole]))?;
+        for stored in stored {
+            outcomes.push(match stored {
+                _ if outcomes.last() == Some(&NOT_STORED) => NOT_STORED,
+                Stored::Copies(_) => 0,
+                Stored::Known => 1,
+                Stored::NotAdmitted => NOT_STORED,
+            });
+        }
+        Ok(())
+    }
+
+    /// Receives an item from wherever it is, as the upload's current block.
+    async fn receive(
+        &mut self,
+        state: &KvState,
+        upload: &mut Upload<'_>,
+        item: &Item,
+    ) -> Result<(), Problem> {
+        let (stall, has_checksum) = (
+            state.settings.limits.header_timeout,
+            self.bytes_on_socket(item) > 0,
+        );
+        let is_needed = upload.settled().is_none();
+        if let Some(region) = self.gpu_region(item.region).filter(|_| is_needed) {
+            let (length, mut heap) = (usize::try_from(item.length).unwrap_or(usize::MAX), None);
+            state.pools.take_heap(length, &mut heap)?;
+            return upload
+                .receive(&mut region.download(item).await?, false, stall)
+                .await;
+        }
+        if item.region == 0 {
+            upload.receive(&mut self.socket, true, stall).await?;
+        }
+        let mut checksum = None;
+        if has_checksum {
+            checksum = Some(u64::from_le_bytes(
+                upload.wait_for(self.socket.read_array()).await?,
+            ));
+        }
+        if item.region != 0 && !is_needed {
+            return Ok(());
+        }
+        if let Some(mut range) = self.regions.range(item)? {
+            upload.receive(&mut range, has_checksum, stall).await?;
+        }
+        checksum.map_or(Ok(()), |checksum| upload.check(checksum))
+    }
+
+    /// How many bytes follow the frame for an item.
+    fn bytes_on_socket(&self, item: &Item) -> u64 {
+        match item.region {
+            0 => item.length + 8,
+            region if self.version > VERSION || self.gpu_region(region).is_some() => 0,
+            _ => 8,
+        }
     }
 
     /// Discards an item's bytes and checksum.
     async fn skip(&mut self, item: &Item) -> Result<(), Problem> {
-        if self.gpu_region(item.region).is_some() {
-            return Ok(());
-        }
-        let inline_bytes = if item.region == 0 { item.length } else { 0 };
-        self.socket.skip(inline_bytes + 8).await
+        self.socket.skip(self.bytes_on_socket(item)).await
     }
+
+    /// Skips an item for which there is no room.
+    async fn decline(
+        &mut self,
+        error: PutError,
+        item: &Item,
+        outcomes: &mut Vec<u8>,
+    ) -> Result<(), Problem> {
+        declined(error)?;
+        outcomes.push(NOT_STORED);
+        self.skip(item).await
+    }
+}
+
+/// An item's block, whose bytes are still to come.
+fn put_of(request: &Request, item: &Item) -> Option<BlockPut> {
+    let (address, before) = request.addresses().get(..=item.position())?.split_last()?;
+    Some(BlockPut {
+        address: *address,
+        parent: before.last().map(|parent| parent.key),
+        depth: item.index,
+        header: BlockHeader::unsealed(request.layout, request.tokens, item.length),
+        payload: Bytes::new(),
+        pin: Pin::None,
+        ttl_ms: request.ttl_ms,
+    })
 }
 
 fn check_lengths(request: &Request, length_max: u64) -> Result<(), Problem> {
@@ -164,52 +250,11 @@ fn check_lengths(request: &Request, length_max: u64) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Receives a block from the client's GPU pages. From here on it takes the path of any other block.
-async fn receive_page<'a>(
-    state: &'a KvState,
-    request: &'a Request,
-    region: &GpuRegion,
-    item: &Item,
-    put: BlockPut,
-) -> Result<Received<'a>, Problem> {
-    let begun = Upload::begin(state, &request.domain, put, Ack::One, request.deadline);
-    let mut upload = match begun.await {
-        Ok(upload) => upload,
-        Err(error) => return declined(error).map(Received::Settled),
-    };
-    if let Some(stored) = upload.settled() {
-        return Ok(Received::Settled(stored));
-    }
-    let (length, mut heap) = (usize::try_from(item.length).unwrap_or(usize::MAX), None);
-    state.pools.take_heap(length, &mut heap)?;
-    let mut page = region.download(item).await?;
-    let stall = state.settings.limits.header_timeout;
-    upload.receive(&mut page, false, stall).await?;
-    Ok(Received::Whole(Box::new(upload)))
-}
-
-/// The outcome of committing `upload`, if there is one.
-async fn commit(upload: Option<Box<Upload<'_>>>) -> Result<Option<u8>, Problem> {
-    let Some(upload) = upload else {
-        return Ok(None);
-    };
-    let stored = upload.commit().await.or_else(declined)?;
-    Ok(Some(outcome(stored)))
-}
-
-const fn outcome(stored: Stored) -> u8 {
-    match stored {
-        Stored::Copies(_) => 0,
-        Stored::Known => 1,
-        Stored::NotAdmitted => NOT_STORED,
-    }
-}
-
 /// A cache that is full or busy is an outcome, not an error.
-fn declined(error: PutError) -> Result<Stored, Problem> {
+fn declined(error: PutError) -> Result<(), Problem> {
     match error {
         PutError::Refused(PutRefusal::NoRoom | PutRefusal::Quota)
-        | PutError::Request(RequestError::Busy) => Ok(Stored::NotAdmitted),
+        | PutError::Request(RequestError::Busy) => Ok(()),
         error => Err(error.into()),
     }
 }

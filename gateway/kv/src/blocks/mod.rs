@@ -26,7 +26,7 @@ use crate::name;
 pub(crate) use self::hint::next_use;
 pub(crate) use self::lease::HeldLeases;
 pub(crate) use self::offer::check_block;
-pub(crate) use self::pieces::verify;
+pub(crate) use self::pieces::{verify, verify_with};
 
 /// The most blocks one request may name: eight times the 128 pages of SGLang's batches.
 pub(crate) const BATCH_BLOCKS_MAX: usize = 1_024;

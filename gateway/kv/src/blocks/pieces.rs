@@ -17,12 +17,23 @@ pub(crate) async fn verify(
     block: &BlockLease,
     mut visit: impl FnMut(&[u8]),
 ) -> bool {
+    let add = |chunk: &[u8], checksum: &mut Checksum| {
+        visit(chunk);
+        checksum.update(chunk);
+    };
+    verify_with(key, block, add).await
+}
+
+/// As [`verify`], with a function that adds each chunk to the checksum.
+pub(crate) async fn verify_with(
+    key: &BlockKey,
+    block: &BlockLease,
+    mut add: impl FnMut(&[u8], &mut Checksum),
+) -> bool {
     let mut checksum = block.header.begin_checksum(key);
     for extent in &block.extents {
         for chunk in extent.chunks(Checksum::CHUNK_BYTES) {
-            // In this order: a copy hides the wait for memory better than a hash does.
-            visit(chunk);
-            checksum.update(chunk);
+            add(chunk, &mut checksum);
             tokio::task::consume_budget().await;
         }
     }

@@ -1,0 +1,165 @@
+//! Handles of resolved chains, which let a transfer in many requests send and hash each key once.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use ultrakv_actors::Entropy;
+use ultrakv_cache::{BlockAddress, Namespace};
+use ultrakv_gateway_core::problem::Problem;
+
+/// Keys of all handles of a node, at 64 bytes each.
+const KEYS_MAX: usize = 1 << 20;
+/// What a handle itself counts as, in keys.
+const OVERHEAD_KEYS: usize = 8;
+const CONNECTION_HANDLES_MAX: usize = 64;
+
+/// The addresses of a chain.
+pub(super) struct Resolved {
+    pub(super) namespace: Namespace,
+    pub(super) addresses: Vec<BlockAddress>,
+    /// The position at which its first load began.
+    first_loaded: AtomicUsize,
+}
+
+impl Resolved {
+    pub(super) const fn new(namespace: Namespace, addresses: Vec<BlockAddress>) -> Self {
+        Self {
+            namespace,
+            addresses,
+            first_loaded: AtomicUsize::new(usize::MAX),
+        }
+    }
+
+    /// Whether a load from this position begins a transfer, as opposed to continuing one.
+    pub(super) fn begins_transfer(&self, position: usize) -> bool {
+        let order = Ordering::Relaxed;
+        let first = self
+            .first_loaded
+            .compare_exchange(usize::MAX, position, order, order);
+        first.is_ok() || first == Err(position)
+    }
+}
+
+/// The handles of a node.
+#[derive(Default)]
+pub(super) struct Handles(Mutex<Table>);
+
+#[derive(Default)]
+struct Table {
+    /// Each chain, with its key in `by_age`.
+    chains: BTreeMap<u64, (u64, Arc<Resolved>)>,
+    by_age: BTreeMap<u64, u64>,
+    created: u64,
+    keys: usize,
+}
+
+impl Table {
+    fn remove(&mut self, handle: u64) {
+        if let Some((age, chain)) = self.chains.remove(&handle) {
+            self.by_age.remove(&age);
+            self.keys -= chain.addresses.len() + OVERHEAD_KEYS;
+            metrics::gauge!("ultrakv_binary_handles").decrement(1);
+        }
+    }
+}
+
+impl Handles {
+    /// The chain of a handle, if it is of this namespace and has at least `kept` keys.
+    pub(super) fn get(
+        &self,
+        handle: u64,
+        namespace: &Namespace,
+        kept: usize,
+    ) -> Result<Arc<Resolved>, Problem> {
+        let table = self.0.lock();
+        let chain = table.chains.get(&handle).map(|(_, chain)| chain);
+        let chain = chain.filter(|it| it.namespace == *namespace && kept <= it.addresses.len());
+        chain.cloned().ok_or_else(|| {
+            let detail = "the handle has ended, is not of this namespace, or has fewer keys";
+            Problem::bad_request("handle_invalid", detail)
+                .hint("send the chain's keys again, with handle 0")
+        })
+    }
+}
+
+/// The handles that one connection created. They end with it.
+pub(super) struct OwnHandles {
+    all: Arc<Handles>,
+    own: VecDeque<u64>,
+}
+
+impl OwnHandles {
+    pub(super) const fn new(all: Arc<Handles>) -> Self {
+        Self {
+            all,
+            own: VecDeque::new(),
+        }
+    }
+
+    /// A new handle, which cannot be guessed; 0 if there is none. The oldest ones end to make room.
+    pub(super) fn create(&mut self, chain: Arc<Resolved>, entropy: &Entropy) -> u64 {
+        let handle = entropy.draw().map_or(0, u64::from_le_bytes);
+        let mut table = self.all.0.lock();
+        if handle == 0 || table.chains.contains_key(&handle) {
+            return 0;
+        }
+        if self.own.len() == CONNECTION_HANDLES_MAX {
+            self.own
+                .pop_front()
+                .into_iter()
+                .for_each(|oldest| table.remove(oldest));
+        }
+        table.keys += chain.addresses.len() + OVERHEAD_KEYS;
+        while table.keys > KEYS_MAX
+            && let Some(oldest) = table.by_age.values().next().copied()
+        {
+            table.remove(oldest);
+        }
+        table.created += 1;
+        let age = table.created;
+        table.by_age.insert(age, handle);
+        table.chains.insert(handle, (age, chain));
+        self.own.push_back(handle);
+        metrics::gauge!("ultrakv_binary_handles").increment(1);
+        handle
+    }
+}
+
+impl Drop for OwnHandles {
+    fn drop(&mut self) {
+        let mut table = self.all.0.lock();
+        self.own.iter().for_each(|handle| table.remove(*handle));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ultrakv_cache::EffectiveDomain;
+
+    use super::*;
+
+    #[test]
+    fn the_oldest_handles_end_at_either_limit_and_the_rest_with_their_connection() {
+        let namespace = Namespace::new(&EffectiveDomain::from_bytes([1; 32]), "model", &[]);
+        let address = namespace.chain([&b"key"[..]].into_iter())[0];
+        let (all, entropy) = (Arc::new(Handles::default()), Entropy::seeded(1));
+        for (keys, created, open) in [(1, 70, CONNECTION_HANDLES_MAX), (KEYS_MAX / 16, 20, 15)] {
+            let chain = Arc::new(Resolved::new(namespace.clone(), vec![address; keys]));
+            let mut own = OwnHandles::new(Arc::clone(&all));
+            let handles: Vec<u64> = (0..created)
+                .map(|_| own.create(Arc::clone(&chain), &entropy))
+                .collect();
+            for (age, handle) in handles.iter().rev().enumerate() {
+                assert_eq!(
+                    all.get(*handle, &namespace, keys).is_ok(),
+                    age < open,
+                    "{keys} {age}"
+                );
+            }
+            drop(own);
+            assert_eq!((all.0.lock().keys, Arc::strong_count(&chain)), (0, 1));
+        }
+    }
+}

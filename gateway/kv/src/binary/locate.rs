@@ -1,0 +1,81 @@
+//! `LOCATE`: where the blocks of a chain are, and where the missing ones belong.
+
+use std::collections::BTreeMap;
+
+use bytes::BufMut as _;
+use ultrakv_cache::placement::Affinity;
+use ultrakv_cluster::block::Location;
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_wire::client::CACHED;
+
+use super::namespace::Request;
+use super::session::{Session, to_json};
+
+impl Session {
+    /// `unresolved` are the keys behind the request's addresses. They are hashed only as far as the chain is cached.
+    pub(super) async fn locate(
+        &mut self,
+        mut request: Request,
+        mut unresolved: &[&[u8]],
+    ) -> Result<Vec<u8>, Problem> {
+        let cluster = &self.shared.state.cluster;
+        if request.prefetch {
+            let chain = request.addresses().to_vec();
+            // A busy prefetcher only costs time.
+            let _busy = cluster
+                .prefetch()
+                .arrived(&request.domain, chain, request.tokens, None);
+        }
+        let affinity = match self.socket.is_local() {
+            true => Affinity::Machine,
+            false => Affinity::None,
+        };
+        let found = loop {
+            let chain = (request.addresses(), request.start);
+            let found = cluster
+                .locate_chain(&request.domain, chain, affinity, request.deadline)
+                .await?;
+            if found.target.is_some() || unresolved.is_empty() {
+                break found;
+            }
+            let more = unresolved.len().min(8 * request.addresses().len());
+            request.extend(unresolved.split_off(..more).unwrap_or_default());
+        };
+        let located = |is_cached| move |node| Location { node, is_cached };
+        let mut locations: Vec<Location> = found.holders.into_iter().map(located(true)).collect();
+        let mut body = Vec::new();
+        if self.version > 1 {
+            locations.extend(found.target.map(located(false)));
+            let chain = request.keep.then(|| request.resolved());
+            body.put_u64_le(
+                chain.map_or(0, |chain| self.handles.create(chain, &self.shared.entropy)),
+            );
+        } else if let Some(target) = found.target {
+            // Version 1 also describes the blocks behind the first miss.
+            let rest = request
+                .addresses()
+                .get(locations.len() + 1..)
+                .unwrap_or_default();
+            let rest = cluster.locate(rest, request.deadline).await?.into_iter();
+            let missing = located(false)(target);
+            locations.push(missing);
+            locations.extend(rest.map(|it| if it.is_cached { it } else { missing }));
+        }
+        body.put_u32_le(u32::try_from(locations.len()).unwrap_or(u32::MAX));
+        let (mut numbers, mut nodes) = (BTreeMap::new(), Vec::new());
+        for location in locations {
+            let number = *numbers.entry(location.node).or_insert_with(|| {
+                nodes.push(cluster.endpoint(location.node));
+                // A cluster has at most 1 024 members.
+                u16::try_from(nodes.len() - 1).unwrap_or(0)
+            });
+            body.put_u16_le(if location.is_cached {
+                number | CACHED
+            } else {
+                number
+            });
+        }
+        body.extend(to_json(&nodes));
+        Ok(body)
+    }
+}
