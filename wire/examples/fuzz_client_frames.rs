@@ -41,7 +41,14 @@ fn valid_frame(random: &mut Random) -> Vec<u8> {
         keys,
         items: items.collect(),
     };
-    kind.frame(&chain.encode(kind))
+    let mut body = chain.encode(kind);
+    if random.below(2) == 0 {
+        let kept = u32::try_from(random.below(4)).unwrap_or(0);
+        let prefix = [&random.next().to_le_bytes()[..], &kept.to_le_bytes()].concat();
+        let at = 4 + chain.options.len();
+        body.splice(at..at, prefix);
+    }
+    kind.frame(&body)
 }
 
 fn mutate(frame: &mut Vec<u8>, random: &mut Random) {
@@ -63,7 +70,7 @@ fn mutate(frame: &mut Vec<u8>, random: &mut Random) {
     }
 }
 
-/// Whether the frame is a request with a chain. The body is parsed even if the head gives another length.
+/// Whether the frame is a request with a chain, in either version. The body is parsed even if the head gives another length.
 fn is_accepted(frame: &[u8]) -> bool {
     let Some((head, body)) = frame.split_first_chunk() else {
         return false;
@@ -72,10 +79,17 @@ fn is_accepted(frame: &[u8]) -> bool {
         return false;
     };
     assert_eq!(parse_region(body).is_ok(), body.len() == 4);
-    let chain = Chain::parse(kind, body);
-    chain
-        .inspect(|chain| assert_eq!(chain.encode(kind), body))
-        .is_ok()
+    let first = Chain::parse(kind, body).inspect(|chain| assert_eq!(chain.encode(kind), body));
+    let second = Chain::parse_version(2, kind, body).inspect(|(prefix, chain)| {
+        // Version 2 adds 12 bytes after the options.
+        let mut without_prefix = body.to_vec();
+        let at = 4 + chain.options.len();
+        without_prefix.drain(at..at + 12);
+        assert_eq!(chain.encode(kind), without_prefix);
+        let length = prefix.kept + chain.keys.len();
+        assert!(chain.items.iter().all(|item| item.position() < length));
+    });
+    first.is_ok() || second.is_ok()
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
