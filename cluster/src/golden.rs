@@ -147,7 +147,7 @@ impl<'de> Deserializer<'de> for Sampler<'_> {
     numbers!(deserialize_u16 visit_u16 u16, deserialize_u32 visit_u32 u32, deserialize_u64 visit_u64 u64);
 
     serde::forward_to_deserialize_any! {
-        i8 i16 i32 i64 f32 f64 char str string byte_buf unit unit_struct identifier ignored_any
+        i8 i16 i32 i64 f32 char str string byte_buf unit unit_struct identifier ignored_any
     }
 
     fn is_human_readable(&self) -> bool {
@@ -164,6 +164,10 @@ impl<'de> Deserializer<'de> for Sampler<'_> {
 
     fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_u8(self.byte())
+    }
+
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_f64(f64::from(self.byte()) / 3.0)
     }
 
     /// An id takes 16 bytes. Digests and packed lists take 32.

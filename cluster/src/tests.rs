@@ -443,7 +443,7 @@ async fn a_service_at_its_quota_loses_its_own_and_the_clusters_word_replaces_the
         policy: None,
     };
     let rig = Rig::with([("a".to_owned(), quota)].into()).await;
-    assert_eq!(rig.cluster.quota_parts(), 2, "a node of two shards");
+    assert_eq!(rig.cluster.quota_parts(), 1, "a node of two shards");
     rig.store("b", None).await;
     let uses = async || rig.cluster.service_uses(rig.deadline()).await.unwrap();
     for salt in 0..20 {

@@ -163,3 +163,16 @@ def test_a_cluster_is_read_and_written_whole_or_not_at_all(binary, own_node, tmp
         clientlib.kill(third)
         assert "backup_unavailable" in run(binary, "create", tmp_path / "partial.ukvb", node=first).stderr
     assert list(tmp_path.iterdir()) == [path]
+
+
+def test_a_restore_into_a_cluster_keeps_each_chain_on_one_node(binary, own_node, connect, tmp_path):
+    path, chains = tmp_path / "chains.ukvb", [chain(101) for _ in range(6)]
+    for keys in chains:
+        assert connect(own_node).namespace("m").store(keys, [payload(key, 4096) for key in keys]) == 101
+    backup(binary, "create", path, node=own_node)
+    with nodes.Cluster(binary, 3, {"cluster": clientlib.PATIENT_CLUSTER}) as cluster:
+        backup(binary, "restore", path, node=cluster.nodes[0])
+        assert [connect(cluster.nodes[1]).namespace("m").lookup(keys) for keys in chains] == [101] * 6
+        wait_until(lambda: sum(clientlib.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 606, "the metrics")
+        chains_held = [clientlib.metric(node, "ultrakv_blocks") / 101 for node in cluster.nodes]
+        assert all(count % 1 == 0 for count in chains_held) and max(chains_held) < 6, chains_held

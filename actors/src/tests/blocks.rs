@@ -25,18 +25,13 @@ async fn what_is_put_is_got_and_a_second_put_is_known() {
 }
 
 #[tokio::test]
-async fn a_prefix_is_found_over_all_shards_up_to_its_first_gap() {
+async fn a_prefix_is_on_one_shard_and_is_found_up_to_its_first_gap() {
     let rig = Rig::start(plan(64 * MIB, 4)).await;
     let chain = rig.chain(1, 200);
     rig.put_chain(&chain).await;
     let shards = rig.stats().await;
-    assert!(
-        shards
-            .iter()
-            .filter(|shard| shard.blocks_visible > 0)
-            .count()
-            > 1
-    );
+    let blocks = shards.iter().map(|shard| shard.blocks_visible);
+    assert_eq!(blocks.collect::<Vec<_>>(), [200, 0, 0, 0]);
     assert_eq!(rig.matched(&chain).await, 200);
     assert_eq!(rig.matched(&rig.chain(2, 10)).await, 0);
     assert_eq!(rig.matched(&[]).await, 0);

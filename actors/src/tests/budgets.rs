@@ -212,3 +212,49 @@ async fn a_shard_that_can_evict_nothing_is_not_asked_over_and_over() {
     let turns = rig.cache.shard(0).unwrap().turns.load(Ordering::SeqCst);
     assert!(turns < 10, "{turns} turns for nothing");
 }
+
+#[tokio::test]
+async fn a_node_keeps_the_same_blocks_with_one_shard_and_with_32() {
+    let mut kept = Vec::new();
+    for shards in [1, 32] {
+        // The spare bytes of the other shards are less than the half block.
+        let mut plan = plan(100 * BLOCK_BYTES + BLOCK_BYTES / 2, shards);
+        (plan.policy, plan.budget.watermark_high) = (ultrakv_cache::PolicyKind::LRU, 1000);
+        let rig = Rig::start(plan).await;
+        let chains: Vec<_> = (0..5).map(|seed| rig.chain(seed, 40)).collect();
+        let mut lengths = Vec::new();
+        for chain in &chains {
+            rig.put_chain(chain).await;
+        }
+        for chain in &chains {
+            lengths.push(rig.matched(chain).await);
+        }
+        kept.push(lengths);
+    }
+    assert_eq!(kept, [[0, 0, 20, 40, 40]; 2]);
+}
+
+#[tokio::test]
+async fn entries_on_other_shards_displace_blocks() {
+    const BUDGET: u64 = 128 * BLOCK_BYTES;
+    let rig = Rig::start(plan(BUDGET, 4)).await;
+    for seed in 0..200 {
+        rig.put(&rig.chain(seed, 1)[0]).await.unwrap();
+    }
+    for number in 0..240_u8 {
+        let key = [1 + number % 3, number];
+        let stored = rig.shelve(&key, Bytes::from(vec![number; 1_000])).await;
+        assert_eq!(stored, Ok(true));
+    }
+    let deadline = rig.deadline();
+    loop {
+        let stats = rig.stats().await;
+        let sum = |field: fn(&ShardReport) -> u64| stats.iter().map(field).sum::<u64>();
+        assert_eq!(sum(|shard| shard.entries), 240);
+        if sum(|shard| shard.usage.bytes) <= BUDGET {
+            assert!(sum(|shard| shard.blocks_visible) > 64);
+            break;
+        }
+        assert!(!deadline.passed(rig.node.clock().now()), "{stats:?}");
+    }
+}

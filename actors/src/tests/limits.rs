@@ -183,6 +183,11 @@ async fn requests_dropped_at_any_await_leave_nothing_behind() {
     rig.put_chain(&chain[..20]).await;
     let mut ended = [0; 7];
     for round in 0..200_u32 {
+        // An idle shard runs a request in its first poll.
+        let _stall = match round % 4 {
+            0 => Some(rig.cache.stall_shard(0).await.unwrap()),
+            _ => None,
+        };
         for polls in 1..6 {
             let (cache, domain, deadline) = (&rig.cache, &rig.domain, rig.deadline());
             let name = round.to_le_bytes();

@@ -46,7 +46,9 @@ async fn limits_follow_orders_under_load_and_are_never_exceeded() {
         rig.until("within the new limits", |report| {
             assert!(report.usage.bytes <= report.budget.bytes_max, "{report:?}");
             assert!(report.memory_bytes <= report.budget.bytes_max, "{report:?}");
-            report.budget.bytes_max == bytes_max / 2
+            // The second shard holds only spare bytes for entries.
+            let bytes = report.budget.bytes_max;
+            bytes <= bytes_max / 512 || bytes.abs_diff(bytes_max) <= bytes_max / 512
         })
         .await;
         assert_eq!(rig.cache.bytes_max(), bytes_max);

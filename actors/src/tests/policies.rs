@@ -10,15 +10,13 @@ async fn a_block_is_explained_by_the_shard_that_holds_it() {
     let rig = Rig::start(plan(64 << 20, 4)).await;
     let chain = rig.chain(1, 64);
     rig.put_chain(&chain).await;
-    let mut shards = std::collections::BTreeSet::new();
     for address in &chain {
         let found = rig.cache.explain(address.key, rig.deadline()).await;
         let (shard, standing) = found.unwrap().expect("it is here");
         assert_eq!(standing.key, address.key);
         assert_eq!(standing.arena, rig.domain.arena);
-        shards.insert(shard);
+        assert_eq!(shard, 0);
     }
-    assert!(shards.len() > 1, "{shards:?}");
     let absent = rig.chain(2, 1)[0].key;
     assert_eq!(rig.cache.explain(absent, rig.deadline()).await, Ok(None));
     rig.until_at_rest().await;
@@ -30,10 +28,8 @@ async fn every_policy_tells_who_goes_next_on_each_shard() {
         let mut plan = plan(64 << 20, 2);
         plan.policy = policy;
         let rig = Rig::start(plan).await;
-        let mut chains: Vec<_> = (0..20).map(|seed| rig.chain(seed, 2)).collect();
-        for chain in &mut chains {
-            // On one shard, so that each has one leaf.
-            chain[1].run = chain[0].key;
+        let chains: Vec<_> = (0..20).map(|seed| rig.chain(seed, 2)).collect();
+        for chain in &chains {
             rig.put_chain(chain).await;
         }
         let told = rig
@@ -56,7 +52,7 @@ async fn every_policy_tells_who_goes_next_on_each_shard() {
             );
         }
         let few = rig.cache.policies(1, rig.deadline()).await.unwrap();
-        assert!(few.iter().all(|shard| shard.next.len() == 1), "{policy}");
+        assert_eq!(few[0].next.len(), 1, "{policy}");
     }
 }
 
@@ -75,7 +71,7 @@ async fn a_stuck_shard_is_told_by_the_deadline() {
     assert_eq!(rig.cache.explain(key, rig.deadline()).await, Ok(None));
 }
 
-/// The first block of a run lacks its parent on its own shard, so what its writer says is all there is.
+/// A block whose parent is on another node has only the depth that its writer gives.
 #[tokio::test]
 async fn a_writer_can_say_how_deep_a_block_lies() {
     let rig = Rig::start(plan(64 << 20, 1)).await;

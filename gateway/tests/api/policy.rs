@@ -46,7 +46,9 @@ async fn the_blocks_that_go_next_are_told_and_each_can_be_explained() {
     assert_eq!(next.len(), 4, "{told}");
     for block in next {
         let key = block["key"].as_str().expect("a key");
-        let told = explain(&fixture, &format!("key={key}")).await;
+        let mut told = explain(&fixture, &format!("key={key}")).await;
+        let chain = told.as_object_mut().and_then(|told| told.remove("chain"));
+        assert_eq!(chain.expect("a chain")[0]["blocks"], 1);
         assert_eq!(&told, block);
         assert_eq!(
             (&told["kind"], &told["can_go"]),

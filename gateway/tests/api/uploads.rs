@@ -59,21 +59,17 @@ async fn line_with(stream: &mut BufReader<TcpStream>, part: &str) -> String {
     }
 }
 
-/// The sums over all shards of the bytes in use and of the budgets, and the largest budget.
-async fn shards(fixture: &Fixture) -> (u64, u64, u64) {
+/// The sums over all shards of the bytes in use and of the budgets.
+async fn shards(fixture: &Fixture) -> (u64, u64) {
     let deadline = fixture.cluster().clock().deadline(Duration::from_secs(30));
     let reports = fixture.cluster().stats(deadline).await.expect("reports");
-    reports.iter().fold((0, 0, 0), |(used, sum, most), report| {
+    reports.iter().fold((0, 0), |(used, sum), report| {
         let budget = report.budget.bytes_max;
-        (
-            used + report.stats.usage.bytes,
-            sum + budget,
-            most.max(budget),
-        )
+        (used + report.stats.usage.bytes, sum + budget)
     })
 }
 
-async fn until(fixture: &Fixture, holds: impl Fn((u64, u64, u64)) -> bool) {
+async fn until(fixture: &Fixture, holds: impl Fn((u64, u64)) -> bool) {
     let wait = async { while !holds(shards(fixture).await) {} };
     tokio::time::timeout(Duration::from_secs(30), wait)
         .await
@@ -98,16 +94,9 @@ async fn a_quarter_of_the_budget_is_stored_whatever_the_number_of_shards() {
                 "{count} shards"
             );
             assert!(read(&fixture, &name).await == block, "{count} shards");
-            let (used, budget, _) = shards(&fixture).await;
+            let (used, budget) = shards(&fixture).await;
             assert!(used <= 16 << 20 && budget == 16 << 20, "{used} of {budget}");
         }
-        for seed in 0..6 {
-            send(fixture.http(Method::DELETE, &format!("/v1/kv/blocks/{seed}"))).await;
-        }
-        until(&fixture, |(_, _, most)| {
-            most == (16 << 20) / u64::from(count)
-        })
-        .await;
     }
 }
 
