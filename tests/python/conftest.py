@@ -1,7 +1,6 @@
 """Real nodes for the tests. `ULTRAKV_BIN` names the binary."""
 
 import clientlib
-import nodes
 import pytest
 from ultrakv import Client
 
@@ -29,8 +28,17 @@ def own_node(binary):
 
 
 @pytest.fixture(scope="module")
+def guarded(binary, tmp_path_factory):
+    """A node with the tokens of `misbehaving`."""
+    import misbehaving  # Not before its assertions are registered for rewriting.
+
+    with clientlib.start_node(binary, misbehaving.settings(tmp_path_factory.mktemp("guarded"))) as node:
+        yield node
+
+
+@pytest.fixture(scope="module")
 def cluster(binary):
-    with nodes.Cluster(binary, 3, {"cluster": clientlib.PATIENT_CLUSTER}) as cluster:
+    with clientlib.start_cluster(binary, 3) as cluster:
         yield cluster
 
 

@@ -10,7 +10,7 @@ import clientlib
 import numpy as np
 import pytest
 from clientlib import KIB, MIB, chain, payload, split
-from ultrakv import Client, Layout, RequestError
+from ultrakv import Client, Keys, Layout, RequestError
 from ultrakv._stream import Stream
 
 
@@ -57,6 +57,35 @@ def test_a_chain_is_extended_and_read_from_the_middle(client):
     assert b"".join(found[:3]) == b"bcd"
     assert cache.load(keys, found[:2]) == 2
     assert cache.lookup([]) == cache.load([], []) == cache.store(keys, [], start=6) == 0
+
+
+def test_keys_are_a_sequence():
+    plain = chain(6)
+    keys, plain = Keys(plain)[:5], plain[:5]
+    for index in (slice(None), slice(3), slice(-1), slice(9), slice(2, 9), slice(None, None, -2), slice(0, 0)):
+        assert list(keys[index]) == plain[index] and len(keys[index]) == len(plain[index])
+    assert (keys[0], keys[-1]) == (plain[0], plain[-1])
+    with pytest.raises(IndexError):
+        keys[5]
+
+
+def test_keys_keep_namespaces_apart_and_a_lookup_is_never_remembered(client):
+    cache, other, keys = client.namespace("m"), client.namespace("n"), Keys(chain(4))
+    assert cache.lookup(keys) == 0
+    assert cache.store(list(keys[:3]), [b"a", b"b", b"c"]) == cache.lookup(keys) == 3
+    assert cache.lookup(keys[:2]) == 2
+    assert other.store(keys[:1], [b"x"]) == cache.store(keys, [b"d"], 3) == 1
+    found = split(bytearray(4), 1)
+    assert cache.load(keys, found[2:], 2) == cache.load(keys, found[:2]) == 2 and b"".join(found) == b"abcd"
+    assert other.load(keys, found) == 1 and found[0] == b"x"
+
+
+def test_shared_and_private_buffers_mix_in_one_call(client):
+    cache, keys, memory = client.namespace("m"), chain(4), client.buffer(32)
+    buffers = [memory[16:], bytearray(16), client.buffer(16), memory[:16]]
+    assert cache.store(keys, keys) == cache.load(keys, buffers) == 4
+    assert cache.store(copy := chain(4), buffers) == cache.load(copy, found := split(bytearray(64), 16)) == 4
+    assert found == keys
 
 
 def test_identity_covers_the_namespace_and_all_earlier_keys(client):
@@ -160,6 +189,7 @@ def test_a_block_beyond_a_quarter_of_the_budget_is_refused_with_the_limit(binary
         ("key_invalid", lambda cache: cache.lookup([np.arange(3)])),
         ("key_invalid", lambda cache: cache.lookup([b""])),
         ("key_invalid", lambda cache: cache.lookup([bytes(513)])),
+        ("key_invalid", lambda _: Keys(["text"])),
         ("buffer_count", lambda cache: cache.store(chain(2), [b"a"])),
         ("buffer_count", lambda cache: cache.load(chain(1), [bytearray(1)], start=1)),
         ("buffer_count", lambda cache: cache.load(chain(1), [bytearray(1)], start=-1)),
@@ -266,9 +296,8 @@ def test_the_example_in_the_book(node):
     assert bytes(names["memory"]) == b"a" * 4096 + b"b" * 4096
 
 
-def test_a_large_transfer_on_several_connections_stops_at_a_hole(client, monkeypatch):
+def test_a_large_load_on_several_connections_stops_at_a_hole(client, monkeypatch):
     monkeypatch.setattr("ultrakv.client._LOAD_STRIPES_MAX", 4)
-    monkeypatch.setattr("ultrakv.client._STORE_STRIPES_MAX", 4)
     monkeypatch.setattr("ultrakv.client._STRIPE_BYTES_MIN", 1)
     cache, keys, found = client.namespace("m"), chain(70), split(client.buffer(70 * 16), 16)
     assert cache.store(keys[:20], keys[:20]) == 20

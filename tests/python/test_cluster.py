@@ -1,20 +1,21 @@
-"""Routing and failover in a cluster of three nodes. The last test kills one."""
+"""Placement, routing and failover in clusters of three nodes. The last test kills a node of the shared one."""
 
+import json
 import socket
 
 import clientlib
 import nodes
 import pytest
-from clientlib import KIB, MIB, chain, payload
+from clientlib import KIB, MIB, chain, payload, split
+from ultrakv import Keys
 from ultrakv._connection import Connection
 
-# Chains are placed in runs of 16 blocks, so this many are all but certain to reach every node.
-LONG = 16 * 48
+LONG = 200
 
 
-def stored_chain(cache, count=LONG, size=64):
-    keys = chain(count)
-    assert cache.store(keys, [payload(key, size) for key in keys]) == count
+def stored_chain(cache, count=LONG, size=64, head=()):
+    keys = [*head, *chain(count)]
+    assert cache.store(keys, [payload(key, size) for key in keys]) == len(keys)
     return keys
 
 
@@ -38,6 +39,10 @@ def loads(monkeypatch):
     return ids
 
 
+def by_id(cluster):
+    return {json.loads(node.get("/v1/kv/nodes")[1])["node"]: node for node in cluster.nodes}
+
+
 def allow_only(monkeypatch, ports):
     """The client, but not a proxy of the test, finds other ports closed. Returns the refused ones."""
     refused, create = [], socket.create_connection
@@ -53,10 +58,70 @@ def allow_only(monkeypatch, ports):
 
 
 @pytest.mark.parametrize("transport", ["tcp", "local"])
-def test_blocks_come_straight_from_their_holders(cluster, connect, loads, transport):
-    keys = stored_chain(connect(cluster.nodes[0], transport=transport).namespace("m"))
-    assert loaded(connect(cluster.nodes[1], transport=transport).namespace("m"), keys) == LONG
-    assert len(loads) == 3
+def test_chains_with_one_head_spread_over_the_nodes_and_each_comes_whole_from_one(cluster, connect, loads, transport):
+    writer, reader = (connect(node, transport=transport).namespace("m") for node in cluster.nodes[:2])
+    head, holders = chain(20), set()
+    for _ in range(24):
+        keys = stored_chain(writer, 40, 16 * KIB, head)
+        loads.clear()
+        assert loaded(reader, keys, 16 * KIB) == 60 and len(loads) == 1
+        holders |= loads
+    assert len(holders) == 3
+
+
+def test_a_chain_continues_where_it_is_whoever_extends_it(cluster, connect, loads):
+    caches, keys = [connect(node).namespace("m") for node in cluster.nodes], []
+    for cache in caches * 3:
+        keys = stored_chain(cache, 20, head=keys)
+    assert loaded(caches[0], keys) == len(keys) and len(loads) == 1
+
+
+def test_a_transfer_in_parts_sends_the_keys_once_to_the_node_it_asks_and_once_to_the_holder(cluster, connect, loads):
+    def keys_received():
+        return {name: clientlib.metric(node, "ultrakv_binary_keys_total") for name, node in nodes_by_id.items()}
+
+    nodes_by_id, plain = by_id(cluster), stored_chain(connect(cluster.nodes[0]).namespace("m"))
+    for asked, node in nodes_by_id.items():
+        cache, keys, found, before = connect(node).namespace("m"), Keys(plain), split(bytearray(LONG * 64), 64), keys_received()
+        parts = [cache.load_async(keys, found[at : at + 10], at) for at in range(0, LONG, 10)]
+        assert sum(part.result() for part in parts) == LONG and found == [payload(key, 64) for key in plain]
+        assert keys_received() == {name: count + LONG * (name in {asked, *loads}) for name, count in before.items()}
+
+
+def test_version_1_and_version_2_see_each_other_at_once(cluster, connect, monkeypatch):
+    new = connect(cluster.nodes[0]).namespace("m")
+    monkeypatch.setattr("ultrakv.client.VERSION_MAX", 1)
+    for node in cluster.nodes:
+        old = connect(node).namespace("m")
+        assert loaded(new, stored_chain(old)) == loaded(old, stored_chain(new)) == LONG
+
+
+def test_a_client_stores_on_its_own_machine_and_a_chain_larger_than_a_node_spans_several(binary, connect, loads):
+    remote = {number: {"binary": {"local": False}} for number in (0, 2)}
+    with clientlib.start_cluster(binary, 3, {"cache": {"bytes_max": 32 * MIB}}, overrides=remote) as cluster:
+        cache = connect(cluster.nodes[0]).namespace("m")
+        assert loaded(cache, stored_chain(cache, 1)) == 1
+        assert [by_id(cluster)[name] for name in loads] == [cluster.nodes[1]]
+        loads.clear()
+        assert loaded(cache, stored_chain(cache, 192, 256 * KIB), 256 * KIB) == 192 and len(loads) > 1
+
+
+def test_with_two_copies_a_load_survives_the_death_of_its_node(binary, connect, monkeypatch):
+    with clientlib.start_cluster(binary, 3, {"cluster": {"block_copies": 2}}) as cluster:
+        cache, nodes_by_id, load = connect(cluster.nodes[0]).namespace("m"), by_id(cluster), Connection.load
+        keys = Keys(stored_chain(cache))
+        clientlib.wait_until(lambda: sum(clientlib.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 2 * LONG, "the copies")
+        assert sorted(clientlib.metric(node, "ultrakv_blocks") for node in cluster.nodes) == [0, LONG, LONG]
+        assert loaded(cache, keys[:10]) == 10
+
+        def kill_first(connection, *arguments):
+            if all(node.alive() for node in cluster.nodes):
+                clientlib.kill(nodes_by_id[connection.node])
+            load(connection, *arguments)
+
+        monkeypatch.setattr(Connection, "load", kill_first)
+        assert loaded(cache, keys) == LONG
+        assert sum(node.alive() for node in cluster.nodes) == 2
 
 
 def test_a_lookup_at_any_node_sees_a_store_at_once(cluster, connect):
@@ -76,22 +141,22 @@ def test_behind_a_port_mapping_the_node_in_the_url_relays(cluster, connect, load
     refused = allow_only(monkeypatch, [link.port])
     with link.listener:
         cache = connect(f"http://127.0.0.1:{link.port}", transport="tcp").namespace("m")
-        keys = stored_chain(cache, size=KIB)
-        clientlib.wait_until(lambda: cache.lookup(keys) == LONG, "the directory")
-        assert loaded(cache, keys, KIB) == LONG
+        for _ in range(12):
+            assert loaded(cache, stored_chain(cache, 40, 64 * KIB), 64 * KIB) == 40
     assert len(loads) == 1
-    assert set(refused) == {clientlib.address(node)[1] for node in cluster.nodes[1:]}
+    assert refused and clientlib.address(cluster.nodes[0])[1] not in refused
 
 
-def test_clients_go_on_when_the_node_in_their_url_is_killed(cluster, connect):
-    victim, *survivors = cluster.nodes
-    cache = connect(victim).namespace("m")
+def test_clients_go_on_when_the_node_in_their_url_is_killed(cluster, connect, loads):
+    cache = connect(cluster.nodes[0]).namespace("m")
     keys = stored_chain(cache)
-    short = [stored_chain(cache, 1) for _ in range(60)]
+    assert loaded(cache, keys) == LONG
+    victim = by_id(cluster)[loads.pop()]
+    cache = connect(victim).namespace("m")
+    assert loaded(cache, keys) == LONG
     clientlib.kill(victim)
-    assert loaded(cache, keys) < LONG
-    assert 0 < sum(loaded(cache, keys) for keys in short) < 60
+    assert loaded(cache, keys) == 0
 
-    listed = connect([clientlib.url(victim), clientlib.url(survivors[0])]).namespace("m")
+    listed = connect([clientlib.url(node) for node in (victim, *cluster.nodes)]).namespace("m")
     blocks = [payload(key, 64) for key in keys]
     clientlib.wait_until(lambda: listed.store(keys, blocks) == loaded(cache, keys) == LONG, "the survivors to take the chain")

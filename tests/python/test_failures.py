@@ -63,6 +63,22 @@ def test_a_late_write_cannot_reach_a_buffer_after_a_timeout(own_node, connect, m
     assert bytes(memory[2 * MIB :]) == b"r" * MIB and bytes(target) == block
 
 
+def test_an_abandoned_store_never_stores_a_reused_buffer(own_node, connect, monkeypatch):
+    client, keys = connect(own_node, transport="local"), chain(1)
+    cache, memory = client.namespace("m"), client.buffer(MIB)
+    assert cache.store(chain(1), [memory]) == 1
+    # The store goes out without a LOCATE, on a socket that stays open elsewhere, as in a forked child.
+    monkeypatch.setattr(client, "_located_at", float("inf"))
+    (connection,) = client._cluster._seeds[0].idle
+    with connection.stream.socket.dup():
+        with clientlib.paused(own_node):
+            with pytest.raises(UnavailableError, match="timeout"):
+                cache.store(keys, [memory], timeout=0.5)
+            memory[:] = b"r" * MIB
+        clientlib.wait_until(lambda: not clientlib.maps_client_memory(own_node), "the node to end the connection")
+    assert connect(own_node).namespace("m").lookup(keys) == 0
+
+
 @pytest.mark.parametrize("direction", ["load", "store"])
 def test_a_flipped_bit_on_the_network_is_detected(node, connect, monkeypatch, direction):
     def carry(source, target, _):

@@ -10,12 +10,6 @@ from misbehaving import TOKENS
 from ultrakv import AuthenticationError, UnavailableError
 
 
-@pytest.fixture(scope="module")
-def guarded(binary, tmp_path_factory):
-    with clientlib.start_node(binary, misbehaving.settings(tmp_path_factory.mktemp("guarded"))) as node:
-        yield node
-
-
 @pytest.mark.parametrize(("token", "code"), [(None, "token_missing"), ("not-a-token-0123456789", "token_unknown")])
 def test_a_wrong_token_raises_and_is_not_a_miss(guarded, connect, token, code):
     cache = connect(guarded, token).namespace("m")

@@ -140,6 +140,18 @@ def test_each_shard_is_stored_once_and_loaded_by_its_ranks(node, monkeypatch, ge
             assert not any(layer.any() for page in set(range(16)) - set(pages) for layer in memory.layers(page))
 
 
+def test_a_transfer_of_many_chunks_locates_once_and_sends_each_key_once(node, monkeypatch):
+    keys, located, locate = chain(12), [], Connection.locate
+    monkeypatch.setattr(_worker, "_CHUNK_BYTES", 1)
+    monkeypatch.setattr(Connection, "locate", lambda *arguments: located.append(1) or locate(*arguments))
+    with Engine(clientlib.url(node), BY_LAYER) as engine:
+        before = clientlib.metric(node, "ultrakv_binary_keys_total")
+        compute(engine, keys)
+        assert not load(engine, keys, list(range(12)))[1]
+    # The save, the scheduler's lookup and the load.
+    assert (len(located), clientlib.metric(node, "ultrakv_binary_keys_total") - before) == (3, 3 * 12)
+
+
 @pytest.mark.parametrize(
     ("section", "field", "value"),
     [

@@ -38,10 +38,11 @@ def frame(kind, body=b""):
     return struct.pack("<BBHI", 0xB5, kind, 0, len(body)) + body
 
 
-def request(keys, items=None, **options):
-    """`items` are (index, region, offset, length)."""
+def request(keys, items=None, handle=None, **options):
+    """`items` are (index, region, offset, length). Version 2 needs `handle`, which is (handle, kept)."""
     text = json.dumps({"model": MODEL, **options}).encode()
-    body = struct.pack("<I", len(text)) + text + struct.pack(f"<I{len(keys)}H", len(keys), *map(len, keys)) + b"".join(keys)
+    body = struct.pack("<I", len(text)) + text + (struct.pack("<QI", *handle) if handle else b"")
+    body += struct.pack(f"<I{len(keys)}H", len(keys), *map(len, keys)) + b"".join(keys)
     if items is not None:
         body += struct.pack("<I", len(items)) + b"".join(struct.pack("<IIQQ", *item) for item in items)
     return body
@@ -52,9 +53,9 @@ def checksum(data):
 
 
 class Raw(contextlib.AbstractContextManager):
-    """A connection of the service beta that sends whatever it is given."""
+    """A connection that sends whatever it is given."""
 
-    def __init__(self, node, local=False, hello=True):
+    def __init__(self, node, local=False, hello=True, version=1, service="beta"):
         if local:
             name = json.loads(node.get("/v1/kv/nodes", headers={"authorization": f"Bearer {TOKENS['beta']}"})[1])["local"]
             self.socket = socket.socket(socket.AF_UNIX)
@@ -65,7 +66,7 @@ class Raw(contextlib.AbstractContextManager):
         self.reader = self.socket.makefile("rb")
         self.send = self.socket.sendall
         if hello:
-            self.send(frame(HELLO, json.dumps({"version": 1, "token": TOKENS["beta"]}).encode()))
+            self.send(frame(HELLO, json.dumps({"version": version, "token": TOKENS[service]}).encode()))
             assert self.response()[0] == HELLO
 
     def __exit__(self, *_):

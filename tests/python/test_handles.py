@@ -1,0 +1,117 @@
+"""Handles of chains, on the wire and through `Keys`."""
+
+import json
+import struct
+import subprocess
+import sys
+
+import clientlib
+import pytest
+from clientlib import MIB, chain, payload, split
+from misbehaving import LOCATE, MODEL, STORE, TOKENS, Raw, checksum, frame, request
+from ultrakv import Keys
+
+HELD = 0x8000
+HANDLES_MAX = 64
+
+
+@pytest.fixture
+def raw(guarded):
+    with Raw(guarded, version=2) as raw:
+        yield raw
+
+
+def locate(raw, keys, handle=(0, 0), **options):
+    """The new handle, and whether each of the placements is cached."""
+    raw.send(frame(LOCATE, request(keys, handle=handle, **options)))
+    kind, body = raw.response()
+    assert kind == LOCATE, body
+    handle, count = struct.unpack_from("<QI", body)
+    return handle, [placement >= HELD for placement in struct.unpack_from(f"<{count}H", body, 12)]
+
+
+def is_refused(raw, handle, **options):
+    raw.send(frame(LOCATE, request([], handle=handle, **options)))
+    kind, body = raw.response()
+    return kind != LOCATE and (json.loads(body)["status"], json.loads(body)["code"]) == (400, "handle_invalid")
+
+
+def test_a_handle_stands_for_a_prefix_on_every_connection(guarded, raw, connect):
+    cache, keys, (branch,) = connect(guarded, TOKENS["beta"]).namespace(MODEL), chain(5), chain(1)
+    cache.store(keys[:2], [b"a", b"b"])
+    assert locate(raw, keys) == (0, [True, True, False])
+    handle, cached = locate(raw, keys, keep=True, start=1)
+    assert handle and cached == [True, False]
+    with Raw(guarded, local=True, version=2) as other:
+        other.send(frame(STORE, request([branch], [(2, 0, 0, 1)], (handle, 2))) + b"c" + checksum(b"c"))
+        assert other.response() == (STORE, b"\0")
+        assert locate(other, [branch], (handle, 2)) == (0, [True] * 3)
+        assert locate(other, [], (handle, 5)) == (0, [True, True, False])
+    assert cache.load([*keys[:2], branch], found := split(bytearray(3), 1)) == 3 and b"".join(found) == b"abc"
+
+
+def test_a_forged_or_foreign_handle_is_refused(guarded, raw):
+    handle, _ = locate(raw, chain(2), keep=True)
+    layout = {"dtype": "float16", "layers": 1, "heads": 1, "head_size": 1, "tokens": 1}
+    assert is_refused(raw, (handle ^ 1, 2)) and is_refused(raw, (handle, 3))
+    assert all(is_refused(raw, (handle, 2), **options) for options in ({"model": "other"}, {"salt": "s"}, {"layout": layout}))
+    with Raw(guarded, version=2, service="alpha") as other:
+        assert is_refused(other, (handle, 2))
+    assert not is_refused(raw, (handle, 2))
+
+
+def test_a_handle_ends_after_64_newer_ones_or_with_its_connection(guarded, raw):
+    with Raw(guarded, version=2) as owner:
+        oldest, *newer = (locate(owner, chain(1), keep=True)[0] for _ in range(HANDLES_MAX + 1))
+        assert is_refused(raw, (oldest, 1)) and not is_refused(raw, (newer[0], 1))
+    clientlib.wait_until(lambda: is_refused(raw, (newer[-1], 1)), "the handle to end")
+
+
+@pytest.mark.parametrize("call", ["lookup", "load", "store"])
+def test_the_client_sends_the_keys_again_when_its_handle_has_ended(node, client, call):
+    cache, keys = client.namespace("m"), Keys(chain(2))
+    first, second = (payload(key, 4 * MIB) for key in keys)
+    assert cache.store(keys[:1], [first]) == cache.lookup(keys) == 1
+    for _ in range(HANDLES_MAX):
+        cache.lookup(Keys(chain(1)))
+    before = clientlib.metric(node, "ultrakv_binary_keys_total")
+    if call == "lookup":
+        assert cache.lookup(keys) == 1
+    elif call == "load":
+        assert cache.load(keys, [found := bytearray(4 * MIB)]) == 1 and found == first
+    else:
+        assert cache.store(keys, [second], 1) == 1
+    assert clientlib.metric(node, "ultrakv_binary_keys_total") > before
+
+
+# Its child outlives it, until the input ends.
+DYING = """
+import os, sys, ultrakv
+cache = ultrakv.Client(sys.argv[1]).namespace("m")
+for key in (b"a", b"b", b"c"):
+    cache.lookup(ultrakv.Keys([key]))
+if not os.fork():
+    print(flush=True)
+sys.stdin.read()
+"""
+
+
+def test_the_handles_of_a_dead_client_are_freed(own_node):
+    command = [sys.executable, "-c", DYING, clientlib.url(own_node)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=clientlib.PACKAGE) as client:
+        assert client.stdout.readline()
+        assert clientlib.metric(own_node, "ultrakv_binary_handles") == 3
+        client.kill()
+        clientlib.wait_until(lambda: clientlib.metric(own_node, "ultrakv_binary_handles") == 0, "the handles to be freed")
+
+
+@pytest.mark.parametrize("transport", ["tcp", "local"])
+def test_a_client_of_version_1_works_without_handles(node, connect, monkeypatch, transport):
+    monkeypatch.setattr("ultrakv.client.VERSION_MAX", 1)
+    client, keys = connect(node, transport=transport), Keys(chain(4))
+    cache, buffers = client.namespace("m"), split(client.buffer(64), 16)
+    for key, buffer in zip(keys, buffers, strict=True):
+        buffer[:] = key
+    assert cache.store(keys[:2], buffers[:2]) == cache.store(keys, buffers[2:], 2) == 2
+    assert cache.lookup(keys) == cache.load(keys, buffers[::-1]) == 4 and buffers[::-1] == list(keys)
+    assert {connection.version for connection in client._cluster._seeds[0].idle} == {1}
