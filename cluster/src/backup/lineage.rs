@@ -1,55 +1,180 @@
-//! The blocks that a restore has stored, so that each later one can be placed with its chain. They take about 200 bytes each.
+//! Stores the blocks of an archive. Those that it lists chain by chain are placed by branch, and all others by their slots.
 
-use std::collections::BTreeMap;
+use futures::future::try_join_all;
+use ultrakv_actors::{BlockPut, Domain, PutError, Stored};
+use ultrakv_cache::BlockAddress;
+use ultrakv_cache::placement::Affinity;
 
-use parking_lot::Mutex;
-use ultrakv_actors::BlockPut;
-use ultrakv_cache::{BlockAddress, BlockKey};
+use super::restore::{BATCH_BYTES, BATCH_RECORDS_MAX, incomplete};
+use super::{BackupError, RETRY_FOR};
+use crate::block::{Ack, ChainWriter};
+use crate::handle::ClusterHandle;
 
-use crate::block::ChainWriter;
-
-#[derive(Default)]
-pub(super) struct Lineage(Mutex<BTreeMap<BlockKey, Restored>>);
-
-struct Restored {
-    address: BlockAddress,
-    /// Its parent, if that was restored before it.
-    parent: Option<BlockKey>,
-    /// The number of its restored ancestors.
-    depth: usize,
-    /// The writer that stored it, until its first child takes it.
-    writer: Option<Box<ChainWriter>>,
+pub(super) struct Lineage<'a> {
+    cluster: &'a ClusterHandle,
+    /// The domain of `path`, `run` and `single`.
+    domain: Option<&'a Domain>,
+    /// The last block, behind those of its ancestors that led to it.
+    path: Vec<BlockAddress>,
+    /// The last blocks of `path`, which are not stored yet.
+    run: Vec<BlockPut>,
+    /// The writer of the block before `run`, unless the chain forks there.
+    writer: Option<ChainWriter>,
+    /// Blocks of one depth that are on no path, and are not stored yet.
+    single: Vec<BlockPut>,
+    pub(super) stored: u64,
+    pub(super) refused: u64,
 }
 
-impl Lineage {
-    pub(super) fn add(&self, put: &BlockPut, writer: Option<ChainWriter>) {
-        let mut blocks = self.0.lock();
-        let parent = put.parent.and_then(|parent| blocks.get(&parent));
-        let block = Restored {
-            address: put.address,
-            parent: parent.map(|parent| parent.address.key),
-            depth: parent.map_or(0, |parent| parent.depth + 1),
-            writer: writer.map(Box::new),
+fn fits(batch: &[BlockPut], put: &BlockPut) -> bool {
+    let bytes: usize = batch.iter().map(|put| put.payload.len()).sum();
+    batch.len() < BATCH_RECORDS_MAX && bytes + put.payload.len() <= BATCH_BYTES
+}
+
+const fn is_stored(outcome: Stored) -> bool {
+    matches!(outcome, Stored::Copies(_) | Stored::Known)
+}
+
+impl<'a> Lineage<'a> {
+    pub(super) const fn new(cluster: &'a ClusterHandle) -> Self {
+        Self {
+            cluster,
+            domain: None,
+            path: Vec::new(),
+            run: Vec::new(),
+            writer: None,
+            single: Vec::new(),
+            stored: 0,
+            refused: 0,
+        }
+    }
+
+    /// Takes the archive's next block. It may be stored only by a later call.
+    pub(super) async fn add(
+        &mut self,
+        domain: &'a Domain,
+        put: BlockPut,
+    ) -> Result<(), BackupError> {
+        if self.domain.is_none_or(|known| known.tag != domain.tag) {
+            self.finish().await?;
+            self.domain = Some(domain);
+        }
+        let parent = self.path.iter().rposition(|at| Some(at.key) == put.parent);
+        let ancestors = parent.map_or(0, |parent| parent + 1);
+        if ancestors < self.path.len() {
+            self.end_branch().await?;
+            self.path.truncate(ancestors);
+        } else if !fits(&self.run, &put) {
+            self.write_run().await?;
+        }
+        self.path.push(put.address);
+        self.run.push(put);
+        Ok(())
+    }
+
+    /// Stores what is left.
+    pub(super) async fn finish(&mut self) -> Result<(), BackupError> {
+        self.end_branch().await?;
+        self.path.clear();
+        self.write_single().await
+    }
+
+    async fn end_branch(&mut self) -> Result<(), BackupError> {
+        if self.path.len() == 1
+            && let Some(put) = self.run.pop()
+        {
+            // Parents are stored before their children.
+            let is_deeper = self
+                .single
+                .last()
+                .is_some_and(|last| last.depth != put.depth);
+            if is_deeper || !fits(&self.single, &put) {
+                self.write_single().await?;
+            }
+            self.single.push(put);
+        }
+        self.write_run().await?;
+        self.writer = None;
+        Ok(())
+    }
+
+    async fn write_single(&mut self) -> Result<(), BackupError> {
+        let (cluster, puts) = (self.cluster, std::mem::take(&mut self.single));
+        let Some(domain) = self.domain else {
+            return Ok(());
         };
-        blocks.entry(put.address.key).or_insert(block);
+        let writes = puts.iter().map(|put| async move {
+            let (blocks, until) = (&cluster.inner.blocks, cluster.clock().deadline(RETRY_FOR));
+            loop {
+                let write = blocks.put_with(domain, put.clone(), Ack::All, cluster.step_deadline());
+                match write.await {
+                    Ok(outcome) => return Ok(is_stored(outcome)),
+                    Err(PutError::Refused(_)) => return Ok(false),
+                    Err(PutError::Request(_)) if cluster.may_retry(until).await => {}
+                    Err(PutError::Request(error)) => return Err(incomplete(error)),
+                }
+            }
+        });
+        for is_stored in try_join_all(writes).await? {
+            self.stored += u64::from(is_stored);
+            self.refused += u64::from(!is_stored);
+        }
+        Ok(())
     }
 
-    /// The writer of a block's parent, if the block is its first child and fits the same node.
-    pub(super) fn take_writer(&self, put: &BlockPut) -> Option<ChainWriter> {
-        let mut blocks = self.0.lock();
-        let parent = blocks.get_mut(&put.parent?)?;
-        let writer = *parent.writer.take()?;
-        (parent.depth + 1 < writer.end()).then_some(writer)
+    async fn write_run(&mut self) -> Result<(), BackupError> {
+        let run = std::mem::take(&mut self.run);
+        let Some(domain) = self.domain.filter(|_| !run.is_empty()) else {
+            return Ok(());
+        };
+        self.write_single().await?;
+        let until = self.cluster.clock().deadline(RETRY_FOR);
+        let (mut rest, mut count_max) = (run.as_slice(), usize::MAX);
+        while !rest.is_empty() {
+            let stored = match self.write(domain, rest, count_max).await {
+                Ok(stored) => stored,
+                Err(PutError::Refused(_)) => 0,
+                Err(PutError::Request(_)) if self.cluster.may_retry(until).await => continue,
+                Err(PutError::Request(error)) => return Err(incomplete(error)),
+            };
+            // A refusal of several blocks does not say which one was refused.
+            let is_refused = stored == 0 && std::mem::replace(&mut count_max, 1) == 1;
+            self.stored += u64::try_from(stored).unwrap_or(0);
+            self.refused += u64::from(is_refused);
+            rest = rest
+                .get(stored + usize::from(is_refused)..)
+                .unwrap_or_default();
+        }
+        Ok(())
     }
 
-    /// A block's restored ancestors, from the first on, and then the block.
-    pub(super) fn chain_to(&self, put: &BlockPut) -> Vec<BlockAddress> {
-        let blocks = self.0.lock();
-        let find = |key: Option<BlockKey>| blocks.get(&key?);
-        let ancestors = std::iter::successors(find(put.parent), |block| find(block.parent));
-        let mut chain = vec![put.address];
-        chain.extend(ancestors.map(|block| block.address));
-        chain.reverse();
-        chain
+    /// Stores leading blocks of `run`, which ends `path`, and returns how many.
+    async fn write(
+        &mut self,
+        domain: &Domain,
+        run: &[BlockPut],
+        count_max: usize,
+    ) -> Result<usize, PutError> {
+        let (first, deadline) = (self.path.len() - run.len(), self.cluster.step_deadline());
+        let mut writer = match self.writer.take().filter(|writer| first < writer.end()) {
+            Some(writer) => writer,
+            None => {
+                let bytes = run.first().map_or(0, |put| put.header.payload_bytes);
+                let (chain, size) = ((self.path.as_slice(), first), (bytes, Affinity::None));
+                self.cluster
+                    .write_chain(domain, chain, size, deadline)
+                    .await?
+            }
+        };
+        let run = run
+            .get(..count_max.min(writer.end() - first))
+            .unwrap_or(run);
+        let outcomes = writer.put_encoded(run, deadline).await?;
+        writer.publish(0, deadline).await;
+        self.writer = Some(writer);
+        Ok(outcomes
+            .into_iter()
+            .take_while(|outcome| is_stored(*outcome))
+            .count())
     }
 }

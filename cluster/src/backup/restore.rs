@@ -8,8 +8,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{BlockPut, Domain, PutError, Stored};
-use ultrakv_cache::placement::Affinity;
+use ultrakv_actors::{BlockPut, Domain};
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin};
 use ultrakv_cluster_protocol::metadata::{
     Command, Outcome, PinKey, PinSet, QuotaSet, Sharing, State, TokenSet, View,
@@ -19,14 +18,13 @@ use ultrakv_cluster_protocol::replica::Key;
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
 use super::lineage::Lineage;
 use super::{BackupError, Chunks, RETRY_FOR, Verifier};
-use crate::block::{Ack, ChainWriter};
 use crate::entry::{EntryAck, EntryError};
 use crate::handle::ClusterHandle;
 
 const PROPOSAL_COMMANDS_MAX: usize = 64;
 /// Records that are written concurrently.
-const BATCH_RECORDS_MAX: usize = 64;
-const BATCH_BYTES: usize = 4 << 20;
+pub(super) const BATCH_RECORDS_MAX: usize = 64;
+pub(super) const BATCH_BYTES: usize = 4 << 20;
 
 /// What a restore did.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,17 +53,7 @@ struct Plan {
     report: Restored,
 }
 
-/// What became of a record.
-enum Written {
-    Entry,
-    Block,
-    Expired,
-    Refused,
-    /// It is not part of this restore.
-    Skipped,
-}
-
-fn incomplete(error: impl Display) -> BackupError {
+pub(super) fn incomplete(error: impl Display) -> BackupError {
     BackupError::Incomplete(error.to_string())
 }
 
@@ -219,31 +207,41 @@ impl ClusterHandle {
         let view = self.backup_view().await?;
         let mut plan = Plan::new(&view, &manifest, service)?;
         let domains = self.restore_metadata(&plan).await?;
-        let (mut batch, mut batch_bytes, mut batch_depth) = (Vec::new(), 0, None);
-        let lineage = Lineage::default();
+        let (mut batch, mut batch_bytes, mut lineage) = (Vec::new(), 0, Lineage::new(self));
         loop {
             let item = reader.read().await.map_err(incomplete)?;
-            let (depth, bytes) = match &item {
-                Item::Entry(_, _, value) => (None, value.len()),
-                Item::Block(block, _, data) => (Some(block.depth), data.len()),
+            let (index, expires_unix_ms) = match &item {
+                Item::Entry(entry, ..) => (entry.domain, entry.expires_unix_ms),
+                Item::Block(block, ..) => (block.domain, block.expires_unix_ms),
                 Item::Manifest(_) | Item::End => break,
             };
-            // Parents are stored before their children.
-            if depth != batch_depth {
-                self.restore_batch((&domains, &lineage), &mut batch, &mut plan.report)
-                    .await?;
-                (batch_bytes, batch_depth) = (0, depth);
+            let Some(Some(domain)) = domains.get(index) else {
+                continue;
+            };
+            let ttl_ms = expires_unix_ms.map(|at| at.saturating_sub(self.clock().unix().0));
+            match item {
+                _ if ttl_ms == Some(0) => plan.report.expired += 1,
+                Item::Entry(entry, name, value) => {
+                    batch_bytes += value.len();
+                    batch.push(self.restore_entry(domain, entry, (name, value), ttl_ms));
+                    plan.report.entries += 1;
+                }
+                Item::Block(block, header, data) => {
+                    restore_entries(&mut batch).await?;
+                    lineage
+                        .add(domain, block_put(&block, header, data, ttl_ms))
+                        .await?;
+                }
+                Item::Manifest(_) | Item::End => break,
             }
-            batch.push(item);
-            batch_bytes += bytes;
             if batch.len() >= BATCH_RECORDS_MAX || batch_bytes >= BATCH_BYTES {
-                self.restore_batch((&domains, &lineage), &mut batch, &mut plan.report)
-                    .await?;
+                restore_entries(&mut batch).await?;
                 batch_bytes = 0;
             }
         }
-        self.restore_batch((&domains, &lineage), &mut batch, &mut plan.report)
-            .await?;
+        restore_entries(&mut batch).await?;
+        lineage.finish().await?;
+        (plan.report.blocks, plan.report.refused_blocks) = (lineage.stored, lineage.refused);
         Ok(plan.report)
     }
 
@@ -285,63 +283,13 @@ impl ClusterHandle {
         Ok(domains)
     }
 
-    async fn restore_batch(
-        &self,
-        (domains, lineage): (&[Option<Domain>], &Lineage),
-        batch: &mut Vec<Item>,
-        report: &mut Restored,
-    ) -> Result<(), BackupError> {
-        let mut writes = Vec::with_capacity(batch.len());
-        for item in batch.drain(..) {
-            writes.push(self.restore_item((domains, lineage), item));
-        }
-        for written in join_all(writes).await {
-            match written? {
-                Written::Entry => report.entries += 1,
-                Written::Block => report.blocks += 1,
-                Written::Expired => report.expired += 1,
-                Written::Refused => report.refused_blocks += 1,
-                Written::Skipped => {}
-            }
-        }
-        Ok(())
-    }
-
-    async fn restore_item(
-        &self,
-        (domains, lineage): (&[Option<Domain>], &Lineage),
-        item: Item,
-    ) -> Result<Written, BackupError> {
-        let (index, expires_unix_ms) = match &item {
-            Item::Entry(entry, ..) => (entry.domain, entry.expires_unix_ms),
-            Item::Block(block, ..) => (block.domain, block.expires_unix_ms),
-            Item::Manifest(_) | Item::End => return Ok(Written::Skipped),
-        };
-        let Some(Some(domain)) = domains.get(index) else {
-            return Ok(Written::Skipped);
-        };
-        let ttl_ms = expires_unix_ms.map(|at| at.saturating_sub(self.clock().unix().0));
-        match item {
-            _ if ttl_ms == Some(0) => Ok(Written::Expired),
-            Item::Entry(entry, name, value) => {
-                self.restore_entry(domain, entry, (name, value), ttl_ms)
-                    .await
-            }
-            Item::Block(block, header, data) => {
-                self.restore_block(domain, lineage, block_put(&block, header, data, ttl_ms))
-                    .await
-            }
-            Item::Manifest(_) | Item::End => Ok(Written::Skipped),
-        }
-    }
-
     async fn restore_entry(
         &self,
         domain: &Domain,
         entry: EntryRecord,
         (name, value): (Bytes, Bytes),
         ttl_ms: Option<u64>,
-    ) -> Result<Written, BackupError> {
+    ) -> Result<(), BackupError> {
         let mut key = Key::of(domain, &name);
         if let Some(namespace) = key.domain.last_chunk_mut::<16>() {
             *namespace = entry.namespace;
@@ -361,7 +309,7 @@ impl ClusterHandle {
             });
             let write = entries.restore(key.clone(), &value, (class, ttl_ms), self.step_deadline());
             let Err(error) = write.await else {
-                return Ok(Written::Entry);
+                return Ok(());
             };
             let is_final = matches!(error, EntryError::Refused(_) | EntryError::DomainPurged);
             if is_final || !self.may_retry(until).await {
@@ -369,64 +317,12 @@ impl ClusterHandle {
             }
         }
     }
+}
 
-    async fn restore_block(
-        &self,
-        domain: &Domain,
-        lineage: &Lineage,
-        put: BlockPut,
-    ) -> Result<Written, BackupError> {
-        let until = self.clock().deadline(RETRY_FOR);
-        loop {
-            let error = match self.write_block(domain, lineage, &put).await {
-                Ok((Stored::Copies(_) | Stored::Known, writer)) => {
-                    lineage.add(&put, writer);
-                    return Ok(Written::Block);
-                }
-                Ok((Stored::NotAdmitted, _)) | Err(PutError::Refused(_)) => {
-                    return Ok(Written::Refused);
-                }
-                Err(PutError::Request(error)) => error,
-            };
-            if !self.may_retry(until).await {
-                return Err(incomplete(error));
-            }
-        }
-    }
-
-    /// Stores a block behind its parent, or by its slot if it has none. Also returns the writer for its child.
-    async fn write_block(
-        &self,
-        domain: &Domain,
-        lineage: &Lineage,
-        put: &BlockPut,
-    ) -> Result<(Stored, Option<ChainWriter>), PutError> {
-        let (blocks, deadline) = (&self.inner.blocks, self.step_deadline());
-        let mut writer = match lineage.take_writer(put) {
-            Some(writer) => writer,
-            None => match lineage.chain_to(put).as_slice() {
-                [_] => {
-                    return Ok((
-                        blocks
-                            .put_with(domain, put.clone(), Ack::All, deadline)
-                            .await?,
-                        None,
-                    ));
-                }
-                chain => {
-                    let size = (put.header.payload_bytes, Affinity::None);
-                    self.write_chain(domain, (chain, chain.len() - 1), size, deadline)
-                        .await?
-                }
-            },
-        };
-        let stored = writer
-            .put_encoded(std::slice::from_ref(put), deadline)
-            .await?
-            .pop();
-        writer.publish(0, deadline).await;
-        Ok((stored.unwrap_or(Stored::NotAdmitted), Some(writer)))
-    }
+async fn restore_entries(
+    batch: &mut Vec<impl Future<Output = Result<(), BackupError>>>,
+) -> Result<(), BackupError> {
+    join_all(batch.drain(..)).await.into_iter().collect()
 }
 
 fn block_put(
