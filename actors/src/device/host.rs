@@ -184,7 +184,7 @@ impl Memory for HostMemory {
         residency.set(first / self.page_bytes..end / self.page_bytes, false);
         drop(residency);
         let released = self.mapping.release(first..end);
-        released.map_err(|source| io("madvise(DONTNEED)", source))
+        released.map_err(|source| io("madvise", source))
     }
 
     fn resident_bytes(&self) -> Result<u64, TierError> {

@@ -1,4 +1,4 @@
-//! An anonymous read-write mapping. This is the crate's only unsafe module.
+//! A read-write mapping that no other process sees. This is the crate's only unsafe module.
 //!
 //! Callers must keep readers and writers of a range apart; [`super::Region`] does that.
 
@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
+use rustix::fs::MemfdFlags;
 
 use super::{TierError, check_range};
 
@@ -31,14 +32,28 @@ pub(super) struct Mapping {
     /// Where the memory begins in `map`.
     start: usize,
     size_bytes: u64,
+    is_file: bool,
 }
 
 impl Mapping {
+    /// Under strict overcommit the kernel charges all of an anonymous mapping, and refuses it. It charges a memfd by the page.
     pub(super) fn new(size_bytes: u64) -> io::Result<Self> {
+        let policy = std::fs::read("/proc/sys/vm/overcommit_memory");
+        Self::with_backing(size_bytes, policy.is_ok_and(|it| it.starts_with(b"2")))
+    }
+
+    fn with_backing(size_bytes: u64, is_file: bool) -> io::Result<Self> {
         let len = usize::try_from(size_bytes).map_err(io::Error::other)?;
+        let len = len.saturating_add(HUGE_PAGE_BYTES);
         let mut options = MmapOptions::new();
-        let options = options.len(len.saturating_add(HUGE_PAGE_BYTES));
-        let map = MmapRaw::from(options.no_reserve_swap().map_anon()?);
+        let options = options.len(len).no_reserve_swap();
+        let map = if is_file {
+            let file = rustix::fs::memfd_create("ultrakv-arena", MemfdFlags::CLOEXEC)?;
+            rustix::fs::ftruncate(&file, u64::try_from(len).unwrap_or(u64::MAX))?;
+            options.map_raw(&file)?
+        } else {
+            MmapRaw::from(options.map_anon()?)
+        };
         // Cached prompts do not belong in a core dump.
         map.advise(Advice::DontDump)?;
         let address = map.as_ptr().addr();
@@ -46,6 +61,7 @@ impl Mapping {
             start: address.next_multiple_of(HUGE_PAGE_BYTES) - address,
             map,
             size_bytes,
+            is_file,
         })
     }
 
@@ -53,21 +69,25 @@ impl Mapping {
         self.size_bytes
     }
 
-    /// Asks for huge pages in a range, or asks for none. Those that it has stay. Returns whether the kernel has them at all.
+    /// Asks for huge pages in a range, or asks for none. Those that it has stay. Returns whether the memory can have them.
     pub(super) fn advise_huge(&self, range: Range<usize>, huge: bool) -> bool {
-        let advice = match huge {
+        let advice = match huge && !self.is_file {
             true => Advice::HugePage,
             false => Advice::NoHugePage,
         };
         let advised = self
             .map
             .advise_range(advice, self.start + range.start, range.len());
-        advised.is_ok()
+        advised.is_ok() && !self.is_file
     }
 
     /// Returns whole system pages of a [checked](Self::range) range to the kernel. The caller holds the only claim on them.
     pub(super) fn release(&self, range: Range<usize>) -> io::Result<()> {
-        let (offset, advice) = (self.start + range.start, UncheckedAdvice::DontNeed);
+        let advice = match self.is_file {
+            true => UncheckedAdvice::Remove,
+            false => UncheckedAdvice::DontNeed,
+        };
+        let offset = self.start + range.start;
         // SAFETY: the range is inside the mapping, and no slice over it exists that could see it turn to zeros.
         unsafe { self.map.unchecked_advise_range(advice, offset, range.len()) }
     }
@@ -114,5 +134,25 @@ impl AsRef<[u8]> for MappedSlice {
         // SAFETY: the range was checked when `self` was made, and `self` keeps the mapping alive, so every byte is mapped and
         // initialised. Nobody writes to it meanwhile: claims admit either readers or one writer, and only committed pages are read.
         unsafe { std::slice::from_raw_parts(from, self.range.len()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_pages_read_as_zero_with_either_backing() {
+        for is_file in [false, true] {
+            let mapping = Arc::new(Mapping::with_backing(1 << 20, is_file).unwrap());
+            let page = system_page_bytes();
+            mapping.write_with(0..2 * page, |bytes| {
+                bytes.fill(7);
+                bytes.len()
+            });
+            mapping.release(0..page).unwrap();
+            let slice = MappedSlice::new(mapping, 0, 1 << 20).unwrap();
+            assert_eq!(slice.as_ref()[page - 1..=page], [0, 7]);
+        }
     }
 }
