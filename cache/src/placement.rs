@@ -22,8 +22,12 @@ pub const LAG_MAX: f64 = 1.0;
 const FULL: f64 = 0.25;
 /// Of leaving the node of a parent that is not shared.
 const MOVE: f64 = 0.5;
-/// Of each byte of a head: the copy stays for as long as its branches, which is several turnovers for a hot one.
+/// Of each byte of a head that goes into free memory.
 const COPY: f64 = 2.0;
+/// And into a full node: it displaces other blocks for as long as it has branches, which is several turnovers for a hot one.
+const COPY_FULL: f64 = 8.0;
+/// Of leaving the node that had the blocks before. Only its policy remembers their uses, which is worth two points of hits.
+const FORGET: f64 = 0.25;
 
 /// How near a node is to the writer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,6 +56,8 @@ pub struct Candidate {
     pub holds_parent: bool,
     /// Bytes of the head that it lacks, divided by its capacity.
     pub head_share: f64,
+    /// Whether the same blocks went to it last time.
+    pub had_them: bool,
 }
 
 impl Candidate {
@@ -60,14 +66,18 @@ impl Candidate {
             (Affinity::None, _) => 0.0,
             (_, false) => 2.0 * LAG_MAX,
             (Affinity::Machine, true) => 1.0 / 32.0,
-            (Affinity::Node, true) => 1.0 / 8.0,
+            (Affinity::Node, true) => FORGET + 1.0 / 8.0,
         };
-        let full = if self.is_full { FULL } else { 0.0 };
+        let (full, copy) = match self.is_full {
+            true => (FULL, COPY_FULL),
+            false => (0.0, COPY),
+        };
         let moved = match self.holds_parent {
             true => 0.0,
-            false => move_cost + COPY * self.head_share,
+            false => move_cost + copy * self.head_share,
         };
-        self.turnover + full + moved - discount
+        let known = if self.had_them { FORGET } else { 0.0 };
+        self.turnover + full + moved - discount - known
     }
 }
 
@@ -141,6 +151,16 @@ mod tests {
         assert_eq!(best(holder(3.7, true), other(0.01), false), 'b');
         assert_eq!(best(holder(3.1, true), other(0.01), true), 'b');
         assert_eq!(best(holder(3.1, true), other(0.2), true), 'a');
+    }
+
+    #[test]
+    fn evicted_blocks_return_to_their_node_unless_it_is_far_ahead() {
+        let former = |turnover| Candidate {
+            had_them: true,
+            ..node(turnover, true)
+        };
+        assert_eq!(best(node(3.0, true), former(3.2), true), 'b');
+        assert_eq!(best(node(3.0, true), former(3.3), true), 'a');
     }
 
     #[test]

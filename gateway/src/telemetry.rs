@@ -72,6 +72,13 @@ pub fn describe() {
         Unit::Count,
         "Blocks that failed their checksum on read and were reported as missing."
     );
+    describe_binary();
+    describe_resp();
+    describe_admission();
+    describe_tasks();
+}
+
+fn describe_binary() {
     describe_counter!(
         "ultrakv_binary_requests_total",
         Unit::Count,
@@ -92,9 +99,6 @@ pub fn describe() {
         Unit::Count,
         "Open handles of chains that the binary protocol has resolved."
     );
-    describe_resp();
-    describe_admission();
-    describe_tasks();
 }
 
 fn describe_resp() {

@@ -1,5 +1,7 @@
 //! A simulated cache: prefix forests and policies with a capacity limit, driven as nodes drive them.
 
+use std::collections::BTreeMap;
+
 use clap::ValueEnum;
 use ultrakv_cache::placement::{self, Candidate, SHARED_CHILDREN_MIN};
 use ultrakv_cache::policy::{price, victim_sparing};
@@ -59,6 +61,8 @@ impl Saved {
 #[derive(Debug)]
 pub struct Cache {
     nodes: Vec<Node>,
+    /// Where the new blocks of requests went, by the first of them.
+    placed: BTreeMap<BlockKey, usize>,
     cost: Cost,
     saved: Saved,
     /// What went, once somebody watches.
@@ -89,6 +93,7 @@ impl Cache {
         };
         Self {
             nodes: (0..nodes.max(1)).map(node).collect(),
+            placed: BTreeMap::new(),
             cost,
             saved: Saved::default(),
             evicted: None,
@@ -185,10 +190,13 @@ impl Cache {
             last.iter()
                 .for_each(|(_, id)| node.policy.touch(&node.forest, *id));
         }
-        if found == chain.len() {
+        let Some(first) = chain.get(found) else {
             return;
+        };
+        let target = self.place(&held, found, self.placed.get(first).copied());
+        if count > 1 {
+            self.placed.insert(**first, target);
         }
-        let target = self.place(&held, found);
         if let Some(node) = self.nodes.get_mut(target) {
             node.offered += crate::replay::count(chain.len() - length(target));
         }
@@ -198,8 +206,14 @@ impl Cache {
         }
     }
 
-    /// The node for the blocks behind the `found` ones. `held` is the last block of the chain on each node, with its depth.
-    fn place(&self, held: &[Option<(usize, BlockId)>], found: usize) -> usize {
+    /// The node for the blocks behind the `found` ones. `held` is the last block of the chain on each node, with its depth, and
+    /// `former` is where they went last time.
+    fn place(
+        &self,
+        held: &[Option<(usize, BlockId)>],
+        found: usize,
+        former: Option<usize>,
+    ) -> usize {
         let mut children = 0;
         let candidates = self.nodes.iter().zip(held).map(|(node, last)| {
             let share = |blocks| crate::replay::ratio(blocks, crate::replay::count(node.capacity));
@@ -216,6 +230,9 @@ impl Cache {
             candidate
         });
         let mut candidates: Vec<_> = candidates.enumerate().collect();
+        for (at, candidate) in &mut candidates {
+            candidate.had_them = former == Some(*at);
+        }
         placement::rank(&mut candidates, children >= SHARED_CHILDREN_MIN);
         candidates.first().map_or(0, |(at, _)| *at)
     }

@@ -102,7 +102,11 @@ impl CacheHandle {
         Ok(is_here)
     }
 
-    async fn are_resident(
+    /// Which of these blocks are in host memory. It counts as no use.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
+    pub async fn are_resident(
         &self,
         addresses: &[BlockAddress],
         deadline: Deadline,

@@ -234,7 +234,7 @@ impl CacheHandle {
             Reserved::Pages(reservation) => {
                 let mut writer =
                     BlockWriter::new(Arc::clone(shard), reservation, permit.clone(), put);
-                writer.timer = Some((watch.clone(), self.inner.seconds.put.clone()));
+                writer.timer = Some((watch, self.inner.seconds.put.clone()));
                 writer.condition = condition;
                 Ok(Admission::Pages(Box::new(writer)))
             }

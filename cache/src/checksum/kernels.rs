@@ -55,9 +55,9 @@ macro_rules! kernel {
                             .zip(&mut plain)
                             .zip(vectors(sums.key(8 * at)));
                         for (lane, ((sum, plain), key)) in lanes.enumerate() {
+                            let from = from.cast::<$vector>().wrapping_add(lane);
                             // SAFETY: fewer than `count` stripes are read.
-                            let data =
-                                unsafe { $load(from.cast::<$vector>().wrapping_add(lane).cast()) };
+                            let data = unsafe { $load(from.cast()) };
                             let to = to.cast::<$vector>().wrapping_add(lane);
                             match MODE {
                                 // SAFETY: fewer than `count` stripes are written.

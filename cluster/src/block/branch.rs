@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::task::JoinHandle;
@@ -20,6 +21,9 @@ use super::serve::code_of;
 use super::survey::Survey;
 use super::telemetry;
 use super::write::count_offered;
+
+/// By this time the directory lists a stored block.
+const LISTED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The new blocks of a chain, as they go to one node and to the nodes of their further copies.
 pub(crate) struct Branch {
@@ -68,6 +72,15 @@ impl Branch {
             true => router.survey_parent(chain, first, branch.has_parent),
             false => router.survey(domain, chain, first, deadline).await?,
         };
+        if let Some(parent) = first.checked_sub(1)
+            && let Some(address) = chain.get(parent)
+            && let Some((nodes, until)) = router.parts.reports.copied.lock().node(&address.key)
+            && !until.passed(clock.now())
+        {
+            nodes
+                .into_iter()
+                .for_each(|node| survey.set(node, parent, true));
+        }
         let ranked = router
             .choose(domain, (chain, first), &survey, affinity, deadline)
             .await?;
@@ -256,7 +269,7 @@ impl Branch {
         self.announcement = owner.map(|owner| {
             // Bounded by the time of a probe.
             tokio::spawn(trace::carried(async move {
-                let deadline = router.parts.clock.deadline(std::time::Duration::MAX);
+                let deadline = router.parts.clock.deadline(Duration::MAX);
                 router
                     .probe(owner, &domain, &[first], Some(node), deadline)
                     .await;
@@ -399,6 +412,11 @@ impl Branch {
             self.nodes
                 .retain(|kept| kept != node || taken(codes) == run.len());
         }
+        if let Some(last) = run.last().filter(|_| self.nodes.len() > 1) {
+            let parts = &self.router.parts;
+            let copies = (self.nodes.clone(), parts.clock.deadline(LISTED_WITHIN));
+            parts.reports.copied.lock().note(last.address.key, copies);
+        }
         results
             .into_iter()
             .rev()
@@ -414,6 +432,13 @@ impl Branch {
                 .writer
                 .bring(node, &self.domain, run, false, deadline)
                 .await;
+            let bytes = run.iter().map(|put| put.header.payload_bytes).sum();
+            router
+                .parts
+                .reports
+                .loads
+                .lock()
+                .expect(node, &self.domain, bytes);
             return sent.unwrap_or_else(|_| vec![Code::Unsure; run.len()]);
         }
         let mut codes: Vec<Code> = Vec::with_capacity(run.len());

@@ -14,8 +14,8 @@ use super::survey::Survey;
 /// Nodes drawn as candidates, beside this one and the parent's holders. With a few and not all, writers that know the same loads do
 /// not crowd one node.
 const DRAWN_NODES: usize = 3;
-/// Holders of the parent that are candidates.
-const HOLDERS_MAX: usize = 4;
+/// Candidates among the node that had the blocks before and the holders of their parent.
+const RELATED_MAX: usize = 5;
 
 impl Inner {
     /// This node's load, after it was offered so many more bytes.
@@ -45,7 +45,11 @@ impl Inner {
     ) -> Result<Vec<(NodeId, Load)>, RequestError> {
         let me = self.parts.me;
         let own = self.own_load(domain, 0, deadline).await?;
-        let nodes = self.candidates(chain.get(first), survey.parent_holders(first));
+        let announced = |first: &BlockAddress| self.parts.reports.announced.lock().node(&first.key);
+        let former = survey.announced.get(&first).copied();
+        let former = former.or_else(|| chain.get(first).and_then(announced));
+        let related = former.into_iter().chain(survey.parent_holders(first));
+        let nodes = self.candidates(chain.get(first), related);
         let loads = nodes.into_iter().map(|node| async move {
             let load = if node == me {
                 Some(own)
@@ -66,6 +70,7 @@ impl Inner {
             candidate.turnover = load.turnover;
             candidate.is_full = load.is_full;
             candidate.holds_parent = first > 0 && survey.holds(node, first - 1);
+            candidate.had_them = former == Some(node);
             candidate.head_share = load.share(head_bytes);
             let shares_machine = load.machine.is_some() && load.machine == own.machine;
             if node == me || affinity == Affinity::Machine && shares_machine {
@@ -81,11 +86,11 @@ impl Inner {
         Ok(candidates.into_iter().map(|(node, _)| node).collect())
     }
 
-    /// Members that take writes: some holders of the parent, some drawn by the first block's key, and this one.
+    /// Members that take writes: some `related` ones, some drawn by the first block's key, and this one.
     fn candidates(
         &self,
         first: Option<&BlockAddress>,
-        holders: impl Iterator<Item = NodeId>,
+        related: impl Iterator<Item = NodeId>,
     ) -> Vec<NodeId> {
         let layout = &self.parts.layout;
         let is_up = |node: &NodeId| self.is_writable(*node);
@@ -101,9 +106,9 @@ impl Inner {
                 nodes.push(node);
             }
         }
-        for node in holders
+        for node in related
             .filter(is_up)
-            .take(HOLDERS_MAX)
+            .take(RELATED_MAX)
             .chain(Some(self.parts.me).filter(is_up))
         {
             if !nodes.contains(&node) {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use ultrakv_actors::clock::Now;
+use ultrakv_actors::clock::{Deadline, Now};
 use ultrakv_actors::{BlockWatcher, BootId};
 use ultrakv_cache::{BlockKey, Codec};
 use ultrakv_cluster_protocol::directory::{
@@ -61,6 +61,8 @@ pub struct BlockReports {
     waiters: Arc<()>,
     /// Where recent stores went, by their first block, until the directory lists them.
     pub(super) announced: Mutex<RecentWrites>,
+    /// The last block of recent stores with several copies: their nodes, and until when the directory may lack them.
+    pub(super) copied: Mutex<RecentWrites<(Vec<NodeId>, Deadline)>>,
     pub(super) loads: Mutex<Loads>,
 }
 
@@ -125,6 +127,7 @@ impl BlockReports {
             full: AtomicBool::new(false),
             waiters: Arc::default(),
             announced: Mutex::default(),
+            copied: Mutex::default(),
             loads: Mutex::default(),
         }
     }

@@ -39,15 +39,24 @@ impl SeenOnce {
 const BROUGHT_MAX: usize = 8_192;
 
 /// The nodes that new blocks were recently written to; the oldest are forgotten first. Like the directory, only a hint.
-#[derive(Debug, Default)]
-pub(super) struct RecentWrites {
-    nodes: BTreeMap<BlockKey, NodeId>,
+#[derive(Debug)]
+pub(super) struct RecentWrites<N = NodeId> {
+    nodes: BTreeMap<BlockKey, N>,
     order: VecDeque<BlockKey>,
 }
 
-impl RecentWrites {
+impl<N> Default for RecentWrites<N> {
+    fn default() -> Self {
+        Self {
+            nodes: BTreeMap::new(),
+            order: VecDeque::new(),
+        }
+    }
+}
+
+impl<N: Clone> RecentWrites<N> {
     /// A block was brought to a node.
-    pub(super) fn note(&mut self, key: BlockKey, node: NodeId) {
+    pub(super) fn note(&mut self, key: BlockKey, node: N) {
         if self.nodes.insert(key, node).is_none() {
             self.order.push_back(key);
         }
@@ -59,8 +68,8 @@ impl RecentWrites {
     }
 
     /// Where a block was brought of late.
-    pub(super) fn node(&self, key: &BlockKey) -> Option<NodeId> {
-        self.nodes.get(key).copied()
+    pub(super) fn node(&self, key: &BlockKey) -> Option<N> {
+        self.nodes.get(key).cloned()
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Survey {
     /// The depths that each node was probed for. Its response overrules the directory.
     probed: Vec<(NodeId, Range<usize>)>,
     /// Where the store that began at a depth went.
-    announced: BTreeMap<usize, NodeId>,
+    pub(super) announced: BTreeMap<usize, NodeId>,
     /// The number of children of some blocks, on the holder with the most.
     pub(super) children: BTreeMap<usize, u32>,
     /// The first block that no node holds, or the chain's length.
@@ -60,7 +60,7 @@ impl Survey {
         parent.flat_map(|parent| self.holders(parent))
     }
 
-    fn set(&mut self, node: NodeId, depth: usize, is_held: bool) {
+    pub(super) fn set(&mut self, node: NodeId, depth: usize, is_held: bool) {
         let held = self
             .held
             .entry(node)
@@ -202,6 +202,7 @@ impl Inner {
         // A parent with more holders than a store makes is not the end of a store that the directory lists in part.
         let holders = survey
             .parent_holders(end)
+            .filter(|node| *node != self.parts.me)
             .take(self.parts.options.copies + 1);
         let mut nodes: Vec<NodeId> = holders.collect();
         nodes.extend(self.slot_owner(missing));

@@ -153,7 +153,7 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
                 "{field} must be 0 or at least {least}: a block takes {block}, and the quota is split equally among {parts} nodes"
             );
             return Err(Problem::new(StatusCode::CONFLICT, "quota_too_small", told)
-                .hint("raise the quota to the stated minimum, or run nodes with fewer shards (cache.devices)")
+                .hint("raise the quota to the stated minimum")
                 .param(field));
         }
     }

@@ -43,10 +43,11 @@ impl Session {
         let is_one_window = window_length(&request.items, window_bytes) == addresses.len();
         let used = request.used_by_transfer();
         let used = used.or(Some(addresses.as_slice()).filter(|_| !is_one_window));
-        let mut is_resident = Vec::new();
-        if let Some(used @ [_, ..]) = used {
-            is_resident = cluster.touch(domain, used, deadline).await?;
-        }
+        let is_resident = match used {
+            Some(used @ [_, ..]) => cluster.touch(domain, used, deadline).await?,
+            _ if is_one_window => Vec::new(),
+            _ => cluster.cache().are_resident(&addresses, deadline).await?,
+        };
         let is_use = used.is_none();
         let bytes = request.items.iter().map(|item| item.length);
         let is_streamed = bytes.fold(0, u64::saturating_add) > CACHED_BYTES_MAX;
