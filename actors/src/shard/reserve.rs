@@ -31,6 +31,17 @@ fn holds(state: &ShardState, condition: Condition) -> bool {
 /// Reserves pages for the leading blocks of a run. It stops behind one that is not admitted, and before a later one that is refused
 /// or must wait for a demotion, since that may fit once the others are committed. The result is empty if the first must wait.
 pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
+    // A block that moves between tiers was not missed.
+    let is_write = matches!(run.condition, Condition::None | Condition::After(_));
+    let begins_branch = |first: &ReserveBlock| {
+        first
+            .parent
+            .is_none_or(|parent| state.shard.children(&parent) > 0)
+    };
+    if is_write && run.blocks.first().is_some_and(begins_branch) {
+        // Policies count time in requests. One that loads nothing would pass unseen, and blocks that were hot once would stay.
+        state.feed(Event::Touch { keys: Vec::new() });
+    }
     let mut outcomes = Vec::with_capacity(run.blocks.len());
     let (mut condition, mut anchor) = (run.condition, None);
     for block in &run.blocks {
@@ -56,10 +67,8 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
         }
         let is_admitted = matches!(reserved, Reserved::Pages(_));
         let is_last = matches!(reserved, Reserved::NotAdmitted | Reserved::Refused(_));
-        // A block that moves between tiers was not missed, and a refused one may be retried.
-        if matches!(run.condition, Condition::None | Condition::After(_))
-            && (is_admitted || matches!(reserved, Reserved::NotAdmitted))
-        {
+        // A refused block may be retried.
+        if is_write && (is_admitted || matches!(reserved, Reserved::NotAdmitted)) {
             state.writes.record(&block.key, is_admitted);
         }
         outcomes.push(reserved);

@@ -94,3 +94,26 @@ async fn a_writer_can_say_how_deep_a_block_lies() {
         assert_eq!(standing.depth, expected, "block {place}");
     }
 }
+
+#[tokio::test]
+async fn chains_that_are_only_stored_displace_one_that_was_hot() {
+    let mut plan = plan(64 * BLOCK_BYTES, 1);
+    plan.policy = PolicyKind::named("adaptive").unwrap();
+    let rig = Rig::start(plan).await;
+    let hot = rig.chain(0, 60);
+    rig.put_chain(&hot).await;
+    for _ in 0..3 {
+        rig.get(&hot).await;
+    }
+    for seed in 1..300 {
+        let mut parent = None;
+        for address in &rig.chain(seed, 32) {
+            let put = rig
+                .cache
+                .put(&rig.domain, block(address, parent), rig.deadline());
+            put.await.unwrap();
+            parent = Some(address.key);
+        }
+    }
+    assert!(rig.matched(&hot).await <= 32);
+}
