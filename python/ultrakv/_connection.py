@@ -30,8 +30,6 @@ _REGIONS_MAX = 64
 _PARTS_MAX = 512
 _HELD = 0x8000
 _NOT_STORED = 2
-# A chain of this many keys is worth a handle even within one call.
-_KEPT_KEYS_MIN = 128
 # A connection with GPU pages has no other region.
 _PAGES_REGION = 1
 _U32 = struct.Struct("<I")
@@ -162,7 +160,7 @@ class Connection:
             cached = next((at for at, placement in enumerate(placements) if placement < _HELD), wanted)
         else:
             handle = self._handle(chain)
-            keep = not handle and (chain.is_reused or chain.total >= _KEPT_KEYS_MIN)
+            keep = not handle and chain.needs_handle
             options = b',"start":%d,"keep":%s' % (start, b"true" if keep else b"false")
             body = self._call(LOCATE, self._encode(chain, chain.total, handle, options))
             (handle, count), first = _HANDLE.unpack_from(body), _HANDLE.size

@@ -321,6 +321,8 @@ class Client:
 
     def _holders(self, chain: Chain, deadline: float) -> list[Member]:
         """The holder of each block up to the first missing one."""
+        # Without a handle to fill, the node hashes the keys only up to that block.
+        chain.needs_handle = chain.is_reused
         try:
             if chain.count:
                 location = self._locate(chain, 0, deadline)

@@ -14,6 +14,8 @@ from .errors import RequestError
 
 KEYS_MAX = 65536
 KEY_BYTES_MAX = 512
+# A transfer with this many keys is worth a handle even within one call.
+_KEPT_KEYS_MIN = 128
 
 
 class Member(NamedTuple):
@@ -110,6 +112,7 @@ class Chain:
         # A call about a prefix locates the whole chain, for the calls that follow.
         self.total = len(self._keys._lengths)
         self.is_reused = self._keys is keys
+        self.needs_handle = self.is_reused or self.total >= _KEPT_KEYS_MIN
         self.may_use_handles = True
         self.route = self._keys._routes.setdefault(namespace, Route())
 
