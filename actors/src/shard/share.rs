@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use ultrakv_cache::{ArenaId, Budget, Quota};
+use ultrakv_cache::{ArenaId, Budget, Demotion, Event, Quota, Shrink};
 
 use super::arenas::ShardQuotas;
 use super::budget::less_residue;
@@ -32,6 +32,11 @@ pub(super) struct EntryShare {
 }
 
 impl EntryShare {
+    fn spare_bytes(&self) -> u64 {
+        let reserved = self.reserved_bytes.load(Ordering::Relaxed);
+        reserved.saturating_sub(self.used_bytes.load(Ordering::Relaxed))
+    }
+
     fn of_domain(&self, arena: ArenaId) -> u64 {
         let domains = self.domains.lock();
         let own = domains.iter().find(|(at, _)| *at == arena);
@@ -72,6 +77,31 @@ impl ShardState {
                 .saturating_sub(self.shard.stats().usage.bytes);
         }
         less_residue(budget, taken)
+    }
+
+    /// Demotes the blocks that take the other shards' spare bytes, and returns limits that allow them until they are written.
+    /// Lower limits would drop them.
+    pub(super) fn demote_from_spare(&mut self, budget: Budget) -> Budget {
+        let used = self.shard.stats().usage.bytes;
+        let spare = self.entry_shards().map(|port| port.entries.spare_bytes());
+        if !self.holds_blocks()
+            || !(1..=spare.sum()).contains(&used.saturating_sub(budget.bytes_max))
+            || self.set_demotion(Demotion::Background) == Demotion::Off
+        {
+            return budget;
+        }
+        let staying = self.shard.usage_after_demotion().bytes;
+        self.ask(|ticket| Event::Evict {
+            ticket,
+            bytes_goal: staying.saturating_sub(budget.bytes_max),
+            tokens_goal: 0,
+            batch_max: u32::MAX,
+            shrink: Shrink::default(),
+        });
+        Budget {
+            bytes_max: used,
+            ..budget
+        }
     }
 
     /// Its limits as they are reported. The bytes of all shards sum to the node's.
@@ -124,7 +154,7 @@ impl ShardState {
         let (port, used) = (&self.link.port, self.shard.stats().usage.bytes);
         let published = port.entries.used_bytes.load(Ordering::Relaxed);
         let reserved = port.entries.reserved_bytes.load(Ordering::Relaxed);
-        if !is_exact && used.abs_diff(published) <= reserved.saturating_sub(published) / 2 {
+        if !is_exact && used.abs_diff(published) <= port.entries.spare_bytes() / 2 {
             return;
         }
         let limited = || self.quotas.iter().filter(|(_, it)| it.bytes_max < u64::MAX);

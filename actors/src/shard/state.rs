@@ -349,7 +349,7 @@ impl ShardState {
     /// # Panics
     /// As [`ShardState::ask`].
     pub(super) fn settle_budget(&mut self) -> Fit {
-        let budget = self.budget_left(self.link.port.orders().budget);
+        let budget = self.demote_from_spare(self.budget_left(self.link.port.orders().budget));
         if self.settled == Some(budget) {
             self.link
                 .port
