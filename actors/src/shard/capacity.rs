@@ -12,7 +12,7 @@ const FULL_MARGIN: u16 = 50;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capacity {
-    /// Bytes that fit in memory, by the tightest of the budget and the quota, in bytes and in tokens.
+    /// Bytes that fit in memory, by the tightest of the budget and the quota, in bytes, tokens and blocks.
     pub memory_bytes: u64,
     /// Bytes that the disk tier adds.
     pub disk_bytes: u64,
@@ -41,9 +41,12 @@ impl ShardState {
                 .map(|(tokens, each)| tokens.saturating_mul(each));
             bytes.min(by_tokens.unwrap_or(u64::MAX))
         };
-        let by_budget = in_bytes(self.budget.bytes_max, self.budget.tokens_max);
+        let block_bytes = used.block_bytes.checked_div(used.blocks);
+        let blocks_max = u64::from(self.budget.blocks_max);
+        let by_blocks = block_bytes.map_or(u64::MAX, |each| each.saturating_mul(blocks_max));
+        let by_budget = in_bytes(self.budget.bytes_max.min(by_blocks), self.budget.tokens_max);
         let by_quota = in_bytes(quota.bytes_max, quota.tokens_max);
-        let block_bytes = used.block_bytes.checked_div(used.blocks).unwrap_or(0);
+        let (block_bytes, usage) = (block_bytes.unwrap_or(0), self.shard.stats().usage);
         let level = self.budget.watermark_low.saturating_sub(FULL_MARGIN);
         let is_quota_used =
             used.block_bytes + used.entry_bytes + block_bytes > by_quota - by_quota / 10;
@@ -57,7 +60,8 @@ impl ShardState {
             disk_bytes: disk.map_or(0, |disk| disk.report().limit_bytes),
             is_quota: by_quota < by_budget,
             is_full: is_quota_used
-                || !Excess::above(&self.shard.stats().usage, &self.budget, level).is_none(),
+                || u64::from(usage.blocks) * 1000 > blocks_max * u64::from(level)
+                || !Excess::above(&usage, &self.budget, level).is_none(),
             block_bytes,
         }
     }
