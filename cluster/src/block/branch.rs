@@ -10,6 +10,7 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
 use ultrakv_cache::placement::{self, Affinity};
 use ultrakv_cache::{BlockAddress, Pin, PutRefusal};
+use ultrakv_cluster_protocol::directory::Place;
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 
@@ -102,8 +103,10 @@ impl Branch {
                 .push(holder.or(wanted.first().copied()).unwrap_or(me));
         }
         branch.has_parent &= branch.is_local();
-        // A lookup probes the parent's holder anyway, if there is only one.
-        if first == 0
+        // A lookup probes the parent's holder anyway, if there is only one and the directory lists it.
+        let parent = first.checked_sub(1).and_then(|parent| chain.get(parent));
+        let listed = parent.map(|parent| (router.parts.directory)().holders(Place::of(parent)));
+        if listed.is_none_or(|holders| holders.is_empty())
             || !survey
                 .parent_holders(first)
                 .eq(branch.nodes.first().copied())
