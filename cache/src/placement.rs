@@ -8,6 +8,7 @@
 //! queueing. Nodes with equal turnover evict blocks of about equal age, as one large cache would. Unlike the score of the next
 //! victim it means the same under every policy, and it changes as soon as a branch is placed.
 
+use crate::PLACEMENT_RUN_BLOCKS;
 use crate::key::begins_run;
 
 /// A block with this many cached children is shared, as the end of a system prompt is. Conversations fork too, when a response is
@@ -96,7 +97,11 @@ pub fn rank<N>(candidates: &mut [(N, Candidate)], is_parent_shared: bool) {
 /// take more than four fifths of a node spans several, and is cut where runs begin.
 #[must_use]
 pub fn span(depth: usize, capacity_blocks: usize) -> std::ops::Range<usize> {
-    let length = (capacity_blocks / 5 * 4).max(1);
+    // Whole runs, or two cuts could be nearly a run further apart.
+    let length = match capacity_blocks / 5 * 4 {
+        short @ ..PLACEMENT_RUN_BLOCKS => short.max(1),
+        long => long - long % PLACEMENT_RUN_BLOCKS,
+    };
     let cut = |part: usize| {
         let mut depths = (0..=part.saturating_mul(length)).rev();
         depths.find(|depth| begins_run(*depth)).unwrap_or(0)
