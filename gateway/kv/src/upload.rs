@@ -4,6 +4,7 @@
 //! of the budget at a time. A sender that slows down is moved to the heap, where it costs what it has really sent and holds up
 //! no other. Blocks that need a codec or belong to another node are collected on the heap from the start.
 
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -35,6 +36,12 @@ const HEAP_BYTES_MAX: usize = 512 << 20;
 const RETRIES_MAX: u32 = 50;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
+thread_local! {
+    /// Bytes for reserved pages arrive here first. It stays in the processor's cache, where the kernel writes and the checksums
+    /// read faster than in the pages.
+    static RECEIVE_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; Checksum::CHUNK_BYTES]);
+}
+
 /// Where a block's bytes come from.
 pub(crate) trait Source: Send {
     /// Reads at least one byte into `buffer`, which is not empty, and returns how many.
@@ -60,6 +67,12 @@ impl Source for Bytes {
         let length = buffer.len().min(self.len());
         self.copy_to_slice(buffer.split_at_mut(length).0);
         Poll::Ready(Ok(length))
+    }
+
+    fn copy_at_once(&mut self, pages: &mut [u8], checksum: &mut Checksum) -> Option<usize> {
+        let piece = self.split_to(pages.len().min(self.len()));
+        checksum.copy(&piece, pages);
+        Some(piece.len())
     }
 }
 
@@ -118,8 +131,8 @@ enum Sink {
     Pages(Box<BlockWriter>),
     /// Can be longer than what was received.
     Heap(Vec<u8>),
-    /// The outcome is known already; the bytes only pass through this buffer.
-    Discard(Stored, Vec<u8>),
+    /// The outcome is known already; the bytes are dropped.
+    Discard(Stored),
 }
 
 /// One block of an upload.
@@ -206,7 +219,7 @@ impl<'a> Upload<'a> {
         let blocks = puts.iter().map(|put| Incoming {
             sink: match admissions.next() {
                 Some(Admission::Pages(writer)) => Sink::Pages(writer),
-                Some(Admission::Settled(stored)) => Sink::Discard(stored, Vec::new()),
+                Some(Admission::Settled(stored)) => Sink::Discard(stored),
                 None => Sink::Heap(Vec::new()),
             },
             length: usize::try_from(put.header.payload_bytes).unwrap_or(usize::MAX),
@@ -216,11 +229,7 @@ impl<'a> Upload<'a> {
         Self {
             state,
             domain,
-            share: share.filter(|_| {
-                blocks
-                    .iter()
-                    .any(|it| !matches!(it.sink, Sink::Discard(..)))
-            }),
+            share: share.filter(|_| blocks.iter().any(|it| !matches!(it.sink, Sink::Discard(_)))),
             puts,
             blocks,
             current: 0,
@@ -245,7 +254,7 @@ impl<'a> Upload<'a> {
     /// The block's outcome, if it does not depend on the bytes.
     pub(crate) fn settled(&self) -> Option<Stored> {
         match self.blocks.get(self.current)?.sink {
-            Sink::Discard(stored, _) => Some(stored),
+            Sink::Discard(stored) => Some(stored),
             Sink::Pages(_) | Sink::Heap(_) => None,
         }
     }
@@ -322,7 +331,7 @@ impl<'a> Upload<'a> {
             .ok_or(PutRefusal::Malformed)?;
         let put = match block.sink {
             Sink::Pages(writer) => return writer.commit(self.deadline).await,
-            Sink::Discard(stored, _) => return Ok(stored),
+            Sink::Discard(stored) => return Ok(stored),
             Sink::Heap(payload) => sealed(put, payload).await,
         };
         let (cluster, deadline) = (&self.state.cluster, self.deadline);
@@ -341,7 +350,7 @@ impl<'a> Upload<'a> {
         for (put, block) in self.puts.iter().zip(self.blocks) {
             admissions.push(match block.sink {
                 Sink::Pages(pages) => Some(Admission::Pages(pages)),
-                Sink::Discard(stored, _) => Some(Admission::Settled(stored)),
+                Sink::Discard(stored) => Some(Admission::Settled(stored)),
                 Sink::Heap(payload) => {
                     collected.push(sealed(put.clone(), payload).await);
                     None
@@ -373,45 +382,54 @@ impl<'a> Upload<'a> {
         source: &mut dyn Source,
         until: usize,
     ) -> Poll<Result<(), Problem>> {
+        let is_checked = self.checksum.is_some();
         while let Some(block) = self
             .blocks
             .get_mut(self.current)
             .filter(|it| it.received < until)
         {
             let wanted = (block.length - block.received).min(Checksum::CHUNK_BYTES);
-            let mut polled = Poll::Pending;
-            let mut read = |buffer: &mut [u8], mut stored: Option<&mut Checksum>| {
-                let at_once = stored.as_deref_mut().filter(|_| self.checksum.is_none());
-                if let Some(length) = at_once.and_then(|stored| source.copy_at_once(buffer, stored))
-                {
-                    polled = Poll::Ready(Ok(length));
-                    return length;
-                }
-                polled = source.poll_read(context, buffer);
-                let Poll::Ready(Ok(length)) = polled else {
-                    return 0;
+            let mut read =
+                |source: &mut dyn Source, buffer: &mut [u8]| -> Poll<Result<usize, Problem>> {
+                    let length = ready!(source.poll_read(context, buffer))?;
+                    if let Some(checksum) = &mut self.checksum {
+                        checksum.update(buffer.split_at(length).0);
+                    }
+                    Poll::Ready(Ok(length))
                 };
-                let checksums = self.checksum.as_mut().into_iter().chain(stored);
-                checksums.for_each(|checksum| checksum.update(buffer.split_at(length).0));
-                length
-            };
-            match &mut block.sink {
-                Sink::Pages(writer) => writer
-                    .copy_with(|pages, stored| read(pages, Some(stored)))
-                    .map_err(|error| device_failed(&error))?,
+            let polled = match &mut block.sink {
+                Sink::Pages(writer) => {
+                    let mut polled = Poll::Pending;
+                    let fill = |pages: &mut [u8], stored: &mut Checksum| {
+                        if !is_checked && let Some(length) = source.copy_at_once(pages, stored) {
+                            polled = Poll::Ready(Ok(length));
+                            return length;
+                        }
+                        RECEIVE_BUFFER.with_borrow_mut(|buffer| {
+                            polled = read(source, buffer.split_at_mut(pages.len()).0);
+                            let Poll::Ready(Ok(length)) = polled else {
+                                return 0;
+                            };
+                            stored.copy(buffer.split_at(length).0, pages);
+                            length
+                        })
+                    };
+                    writer
+                        .copy_with(fill)
+                        .map_err(|error| device_failed(&error))?;
+                    polled
+                }
                 Sink::Heap(payload) => {
                     let end = block.received + wanted;
                     self.state
                         .pools
                         .take_heap(end - payload.len(), &mut self.heap)?;
                     payload.resize(end, 0);
-                    read(payload.split_at_mut(block.received).1, None);
+                    read(source, payload.split_at_mut(block.received).1)
                 }
-                Sink::Discard(_, buffer) => {
-                    buffer.resize(wanted, 0);
-                    read(buffer, None);
-                }
-            }
+                Sink::Discard(_) => RECEIVE_BUFFER
+                    .with_borrow_mut(|buffer| read(source, buffer.split_at_mut(wanted).0)),
+            };
             block.received += ready!(polled)?;
         }
         Poll::Ready(Ok(()))
