@@ -241,7 +241,7 @@ async fn entries_on_other_shards_displace_blocks() {
     for seed in 0..200 {
         rig.put(&rig.chain(seed, 1)[0]).await.unwrap();
     }
-    for number in 0..240_u8 {
+    for number in 0..150_u8 {
         let key = [1 + number % 3, number];
         let stored = rig.shelve(&key, Bytes::from(vec![number; 1_000])).await;
         assert_eq!(stored, Ok(true));
@@ -250,7 +250,7 @@ async fn entries_on_other_shards_displace_blocks() {
     loop {
         let stats = rig.stats().await;
         let sum = |field: fn(&ShardReport) -> u64| stats.iter().map(field).sum::<u64>();
-        assert_eq!(sum(|shard| shard.entries), 240);
+        assert_eq!(sum(|shard| shard.entries), 150);
         if sum(|shard| shard.usage.bytes) <= BUDGET {
             assert!(sum(|shard| shard.blocks_visible) > 64);
             break;

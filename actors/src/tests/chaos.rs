@@ -158,8 +158,9 @@ async fn chaos(hurt: impl Fn(&Node, &str) -> bool) {
     assert_only_died_as_told(&rig);
     println!("{answered} turns answered, {failed} told that they failed");
     // No permit, lease or page was lost on the way, so the node is as good as new.
-    rig.until("whole", |report| report.budget.bytes_max == BUDGET / 2)
-        .await;
+    let stats = rig.stats().await;
+    let budgets = stats.iter().map(|report| report.budget.bytes_max);
+    assert!(budgets.sum::<u64>() >= BUDGET, "{stats:?}");
     let chain = rig.chain(u32::MAX, 16);
     rig.put_chain(&chain).await;
     assert_eq!(rig.matched(&chain).await, 16);

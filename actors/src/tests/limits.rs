@@ -181,14 +181,15 @@ async fn requests_dropped_at_any_await_leave_nothing_behind() {
     let rig = Rig::start(plan(1 << 20, 2)).await;
     let chain = rig.chain(1, 40);
     rig.put_chain(&chain[..20]).await;
-    let mut ended = [0; 7];
+    let (mut asked, mut ended) = (0, [0; 7]);
     for round in 0..200_u32 {
-        // An idle shard runs a request in its first poll.
-        let _stall = match round % 4 {
-            0 => Some(rig.cache.stall_shard(0).await.unwrap()),
-            _ => None,
+        // An idle shard runs a request in its first poll, and a stalled one never causes a second.
+        let (_stall, polls_max) = match round % 4 {
+            0 => (Some(rig.cache.stall_shard(0).await.unwrap()), 1),
+            _ => (None, 5),
         };
-        for polls in 1..6 {
+        for polls in 1..=polls_max {
+            asked += 1;
             let (cache, domain, deadline) = (&rig.cache, &rig.domain, rig.deadline());
             let name = round.to_le_bytes();
             let new = rig.chain(1000 + round * 10 + polls, 1);
@@ -215,7 +216,7 @@ async fn requests_dropped_at_any_await_leave_nothing_behind() {
     }
     rig.until_at_rest().await;
     assert!(
-        ended.iter().all(|ended| (1..1000).contains(ended)),
+        ended.iter().all(|ended| (1..asked).contains(ended)),
         "some end and some are dropped: {ended:?}"
     );
 }

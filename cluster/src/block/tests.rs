@@ -457,7 +457,7 @@ impl Rig {
         };
         let before = restarts(&node.tree()).0;
         assert!(node.kill(path));
-        let back = node.wait_for_tree(|tree| restarts(tree) > (before, false) && restarts(tree).1);
+        let back = node.wait_for_tree(|tree| restarts(tree).0 > before && restarts(tree).1);
         tokio::time::timeout(PATIENCE, back).await.unwrap();
     }
 }

@@ -101,10 +101,10 @@ async fn operators_see_and_set_what_services_may_use() {
         (status, &of(&told, "default")["bytes_max"]),
         (200, &json!(1_000_000))
     );
-    // Two shards, and a block takes a page of 64 KiB: with less, nothing would ever be kept.
+    // A block takes a page of 64 KiB: with less, nothing would ever be kept.
     for (small, least) in [
-        (json!({"bytes_max": 131_071}), "131072"),
-        (json!({"tokens_max": 31}), "32"),
+        (json!({"bytes_max": 65_535}), "65536"),
+        (json!({"tokens_max": 15}), "16"),
     ] {
         let set = fixture
             .admin(Method::PUT, "/v1/quotas/default")

@@ -18,6 +18,11 @@ fn prompt(seed: u32, blocks: usize) -> Vec<BlockAddress> {
 }
 
 impl Rig {
+    /// Nodes that hold so many blocks each. Blocks this small are limited by their number, at one for each 4 KiB.
+    async fn with_blocks(options: BlockOptions, blocks: u64) -> Self {
+        Self::with_bytes(options, blocks << 12).await
+    }
+
     async fn locate(&self, at: usize, chain: &[BlockAddress], start: usize) -> ChainLocation {
         let (router, domain) = (&self.members[at].router.inner, self.domain(at, 1));
         let found = router.locate_chain(&domain, (chain, start), Affinity::None, self.deadline(at));
@@ -73,7 +78,7 @@ impl Rig {
 
 #[tokio::test]
 async fn prompts_behind_one_head_spread_whole_and_continue_where_they_are() {
-    let rig = Rig::start(options()).await;
+    let rig = Rig::with_blocks(options(), 4_096).await;
     let prompts = rig.store_prompts(30, Affinity::None).await;
     let counts = rig.whole(&prompts).await;
     assert_eq!(counts.iter().sum::<usize>(), 30);
@@ -90,7 +95,7 @@ async fn prompts_behind_one_head_spread_whole_and_continue_where_they_are() {
 
 #[tokio::test]
 async fn a_writer_fills_its_own_node_first_and_then_the_others() {
-    let rig = Rig::with_bytes(options(), 1 << 20).await;
+    let rig = Rig::with_blocks(options(), 1_024).await;
     let prompts = rig.store_prompts(7, Affinity::Node).await;
     assert_eq!(rig.whole(&prompts).await, [7, 0, 0]);
     let prompts = rig.store_prompts(24, Affinity::Node).await;
@@ -99,7 +104,7 @@ async fn a_writer_fills_its_own_node_first_and_then_the_others() {
 
 #[tokio::test]
 async fn every_node_sees_a_completed_store_before_the_directory_lists_it() {
-    let rig = Rig::start(options()).await;
+    let rig = Rig::with_blocks(options(), 4_096).await;
     for member in &rig.members {
         member.pen.held.send_replace(true);
     }
@@ -125,7 +130,11 @@ async fn every_node_sees_a_completed_store_before_the_directory_lists_it() {
 
 #[tokio::test]
 async fn a_chain_larger_than_a_node_spans_several() {
-    let rig = Rig::with_bytes(options(), 256 << 10).await;
+    let rig = Rig::with_blocks(options(), 256).await;
+    // A node learns from its blocks that their number is its limit.
+    for at in [A, B, C] {
+        rig.put_chain(at, &chain_at(&rig, at, 0, 1)).await;
+    }
     let chain = prompt(1, 500);
     rig.store(A, &chain, Affinity::Node).await;
     let holders = rig.locate(B, &chain, 0).await.holders;
@@ -136,12 +145,12 @@ async fn a_chain_larger_than_a_node_spans_several() {
 
 #[tokio::test]
 async fn copies_are_whole_and_so_are_those_that_a_repair_makes() {
-    let rig = Rig::start(BlockOptions {
+    let options = BlockOptions {
         copies: 2,
         repair_after_ms: 0,
         ..options()
-    })
-    .await;
+    };
+    let rig = Rig::with_blocks(options, 4_096).await;
     let prompts = rig.store_prompts(12, Affinity::None).await;
     let counts = rig.whole(&prompts).await;
     assert!(
@@ -163,7 +172,7 @@ async fn copies_are_whole_and_so_are_those_that_a_repair_makes() {
 
 #[tokio::test]
 async fn a_join_moves_no_chain_and_a_drain_moves_each_whole() {
-    let rig = Rig::start(options()).await;
+    let rig = Rig::with_blocks(options(), 4_096).await;
     rig.map.retarget(&[A]);
     let prompts = rig.store_prompts(16, Affinity::None).await;
     rig.until_listed(&prompts.concat(), 1).await;
@@ -184,7 +193,7 @@ async fn a_join_moves_no_chain_and_a_drain_moves_each_whole() {
 
 #[tokio::test]
 async fn a_branch_whose_node_fails_goes_on_here() {
-    let rig = Rig::start(options()).await;
+    let rig = Rig::with_blocks(options(), 4_096).await;
     rig.map.retarget(&[B]);
     let (router, domain) = (&rig.members[A].router.inner, rig.domain(A, 1));
     let chain = prompt(1, 1);
