@@ -58,14 +58,17 @@ def allow_only(monkeypatch, ports):
 
 
 @pytest.mark.parametrize("transport", ["tcp", "local"])
-def test_chains_with_one_head_spread_over_the_nodes_and_each_comes_whole_from_one(cluster, connect, loads, transport):
+def test_chains_with_one_head_spread_over_the_nodes_and_each_branch_comes_from_one(cluster, connect, loads, transport):
     writer, reader = (connect(node, transport=transport).namespace("m") for node in cluster.nodes[:2])
-    head, holders = chain(20), set()
+    head, holders, asked = chain(20), set(), list(by_id(cluster))[1]
     for _ in range(24):
         keys = stored_chain(writer, 40, 16 * KIB, head)
         loads.clear()
-        assert loaded(reader, keys, 16 * KIB) == 60 and len(loads) == 1
-        holders |= loads
+        assert reader.load(keys, [bytearray(16 * KIB) for _ in keys[20:]], 20) == 40
+        (holder,) = loads
+        # The node that the reader asks may serve the head from its own copy.
+        assert loaded(reader, keys, 16 * KIB) == 60 and loads <= {holder, asked}
+        holders.add(holder)
     assert len(holders) == 3
 
 
