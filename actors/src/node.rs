@@ -136,13 +136,15 @@ impl Node {
         tracing::info!(%boot_id, shards = cache.shards(), "node started");
 
         let (end, ended) = watch::channel(None);
-        let watched = tree.clone();
+        let (watched, served) = (tree.clone(), cache.clone());
         let asked = Arc::new(AtomicBool::new(false));
         let was_asked = Arc::clone(&asked);
         // The one task outside the tree: it sees the tree's own end. Bounded by the root's life.
         tokio::spawn(async move {
             // The task of an actor does not panic, and cancelled or not, it is over.
             let _ = task.await;
+            served.close();
+            drop(served);
             let reason = match watched.fatal() {
                 Some(reason) => StopReason::Failed(reason),
                 None if was_asked.load(Ordering::SeqCst) => StopReason::Asked,

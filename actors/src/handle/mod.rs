@@ -102,6 +102,11 @@ impl CacheHandle {
         }
     }
 
+    /// Refuses all further requests to the shards.
+    pub(crate) fn close(&self) {
+        self.inner.shards.iter().for_each(|shard| shard.close());
+    }
+
     /// How many shards the node has.
     #[must_use]
     pub fn shards(&self) -> usize {

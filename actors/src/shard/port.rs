@@ -137,7 +137,7 @@ impl ShardPort {
         change(&mut self.orders.lock());
     }
 
-    /// The present life; none before the first one.
+    /// The present life; none before the first one, and after the node has stopped.
     pub(crate) fn life(&self) -> Result<Arc<Life>, RequestError> {
         self.life.load_full().ok_or(RequestError::Stopped)
     }
@@ -156,6 +156,11 @@ impl ShardPort {
         self.pressed.store(false, Ordering::SeqCst);
         self.is_disk_stalled.store(false, Ordering::Relaxed);
         self.life.store(Some(life));
+    }
+
+    /// Refuses all further requests. A shard that was killed would serve them on the caller's thread until its task has noticed.
+    pub(crate) fn close(&self) {
+        self.life.store(None);
     }
 
     /// Remembers a region that ended while it may still be read.
