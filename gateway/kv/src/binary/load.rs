@@ -78,7 +78,7 @@ impl Session {
                     return Err(too_small(item, header.payload_bytes));
                 }
                 let frame = block_frame(item, &address.key, &header).into();
-                if let Some(mut range) = self.regions.range(item)? {
+                if let Some(mut range) = self.regions.segments(item, &request.segments)? {
                     let copy =
                         |chunk: &[u8], sum: &mut Checksum| range.write(chunk, sum, is_streamed);
                     if !verify_with(&address.key, &block, copy).await {

@@ -15,11 +15,13 @@ use ultrakv_wire::client::{Chain, Item, Kind, Prefix, VERSION};
 
 use super::Shared;
 use super::handles::Resolved;
+use super::region::Segment;
 use crate::KvState;
 use crate::blocks::next_use;
 use crate::name::SALT_BYTES_MAX;
 
 const MODEL_BYTES_MAX: usize = 1_024;
+const SEGMENTS_MAX: usize = 512;
 /// The keys that a lookup hashes before it first looks.
 const LOOKUP_KEYS_FIRST: usize = 256;
 
@@ -36,10 +38,12 @@ struct Options {
     prefetch: Option<bool>,
     keep: Option<bool>,
     start: Option<usize>,
+    #[serde(default)]
+    segments: Vec<Segment>,
 }
 
 impl Options {
-    fn parse(json: &[u8], version: u32) -> Result<Self, Problem> {
+    fn parse(json: &[u8], version: u32, kind: Kind) -> Result<Self, Problem> {
         let options: Self = parse_json(json).map_err(|problem| invalid(problem.detail()))?;
         if !(1..=MODEL_BYTES_MAX).contains(&options.model.len()) {
             return Err(invalid(&format!(
@@ -57,6 +61,11 @@ impl Options {
         }
         if version == VERSION && (options.keep.is_some() || options.start.is_some()) {
             return Err(invalid("keep and start need version 2 of the protocol"));
+        }
+        if options.segments.len() > if kind == Kind::Load { SEGMENTS_MAX } else { 0 } {
+            return Err(invalid(&format!(
+                "only LOAD takes segments, and at most {SEGMENTS_MAX}"
+            )));
         }
         Ok(options)
     }
@@ -153,6 +162,8 @@ pub(super) struct Request {
     pub(super) start: usize,
     pub(super) keep: bool,
     pub(super) items: Vec<Item>,
+    /// `LOAD`: the parts of each item in a region; empty if it is contiguous.
+    pub(super) segments: Vec<Segment>,
     pub(super) layout: BlockLayout,
     /// The length of every block, if a layout was declared.
     pub(super) block_bytes: Option<u64>,
@@ -173,7 +184,7 @@ impl Request {
         (prefix, mut chain): (Prefix, Chain<'a>),
         admitted: Admitted,
     ) -> Result<(Self, Vec<&'a [u8]>), Problem> {
-        let (state, options) = (&shared.state, Options::parse(chain.options, version)?);
+        let (state, options) = (&shared.state, Options::parse(chain.options, version, kind)?);
         let (salt, start) = (options.salt.as_deref(), options.start.unwrap_or(0));
         if start >= prefix.kept + chain.keys.len() {
             return Err(invalid("start must be less than the chain's length"));
@@ -215,6 +226,7 @@ impl Request {
             start,
             keep: options.keep.unwrap_or(false),
             items: chain.items,
+            segments: options.segments,
             layout,
             block_bytes: shape.map(|shape| shape.block_bytes),
             tokens: tokens.unwrap_or(state.settings.cache.block_tokens),

@@ -34,6 +34,9 @@ const MAPPED_BYTES_MAX: usize = 128 << 20;
 /// What `statfs` reports for an ordinary memfd. A write to a hole in a file of huge pages can raise `SIGBUS`.
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
+/// A part of a block in a region: its distance from the item's offset, and its length.
+pub(super) type Segment = (usize, usize);
+
 /// A mapped memfd that cannot shrink.
 struct Region {
     file: File,
@@ -142,21 +145,38 @@ impl Regions {
 
     /// The part of a region that an item names; none if its bytes travel on the socket.
     pub(super) fn range(&self, item: &Item) -> Result<Option<Range<'_>>, Problem> {
+        self.segments(item, &[])
+    }
+
+    /// As [`Self::range`], for a block that is written to these segments, unless there are none.
+    pub(super) fn segments<'a>(
+        &'a self,
+        item: &Item,
+        segments: &'a [Segment],
+    ) -> Result<Option<Range<'a>>, Problem> {
         if item.region == 0 {
             return Ok(None);
         }
         let range = self.0.get(&item.region).and_then(|region| {
-            let position = usize::try_from(item.offset).ok()?;
-            let end = position.checked_add(usize::try_from(item.length).ok()?)?;
-            (end <= region.map.len()).then_some(Range {
+            let start = usize::try_from(item.offset).ok()?;
+            let available = region.map.len().checked_sub(start)?;
+            let length = usize::try_from(item.length).ok()?;
+            let whole = if segments.is_empty() { length } else { 0 };
+            let total = segments.iter().try_fold(whole, |total, &(offset, bytes)| {
+                let is_inside = offset.checked_add(bytes)? <= available;
+                total.checked_add(bytes).filter(|_| is_inside)
+            })?;
+            (whole <= available && total == length).then(|| Range {
                 region,
-                position,
-                end,
+                position: start,
+                end: start + whole,
+                start,
+                segments,
             })
         });
         let outside = || {
             invalid(format!(
-                "block {} is not inside a registered region",
+                "block {} is not inside a registered region, or differs from its segments in length",
                 item.index
             ))
         };
@@ -169,19 +189,31 @@ pub(super) struct Range<'a> {
     region: &'a Region,
     position: usize,
     end: usize,
+    /// The item's offset, and the segments that follow `end`. All are inside the mapping.
+    start: usize,
+    segments: &'a [Segment],
 }
 
 impl Range<'_> {
     /// Appends bytes, as far as they fit, and adds them to the checksum. See [`Checksum::copy_raw`] for `is_streamed`.
-    pub(super) fn write(&mut self, bytes: &[u8], checksum: &mut Checksum, is_streamed: bool) {
-        let length = bytes.len().min(self.end - self.position);
-        // SAFETY: `position` is inside the mapping or at its end.
-        let to = unsafe { self.region.map.as_mut_ptr().add(self.position) };
-        // SAFETY: the `length` bytes at `to` are mapped and writable, and stay so because the file cannot shrink. They do not
-        // overlap `bytes`, since the node never shares its own memory. Concurrent writes can only garble the client's own data.
-        unsafe { checksum.copy_raw((bytes.as_ptr(), to), length, is_streamed) };
-        self.position += length;
+    pub(super) fn write(&mut self, mut bytes: &[u8], checksum: &mut Checksum, is_streamed: bool) {
         self.region.is_mapped.store(true, Ordering::Relaxed);
+        while !bytes.is_empty() {
+            if self.position == self.end {
+                let Some((offset, length)) = self.segments.split_off_first() else {
+                    return;
+                };
+                (self.position, self.end) = (self.start + offset, self.start + offset + length);
+            }
+            let length = bytes.len().min(self.end - self.position);
+            // SAFETY: `position` is inside the mapping or at its end.
+            let to = unsafe { self.region.map.as_mut_ptr().add(self.position) };
+            // SAFETY: the `length` bytes at `to` are mapped and writable, and stay so because the file cannot shrink. They do not
+            // overlap `bytes`, since the node never shares its own memory. Concurrent writes can only garble the client's own data.
+            unsafe { checksum.copy_raw((bytes.as_ptr(), to), length, is_streamed) };
+            self.position += length;
+            bytes = bytes.split_at(length).1;
+        }
     }
 }
 

@@ -179,7 +179,7 @@ impl Session {
             return Ok(Some(region));
         }
         for item in &request.items {
-            self.regions.range(item)?;
+            self.regions.segments(item, &request.segments)?;
         }
         Ok(None)
     }
