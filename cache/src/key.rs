@@ -260,6 +260,13 @@ impl BlockAddress {
         Self { key, run }
     }
 
+    /// The address of an attachment of a chain's last block: a child that belongs to no longer chain, such as a recurrent state.
+    /// None if the chain is empty.
+    pub fn attached(chain: &[Self], name: &str) -> Option<Self> {
+        let hash = blake3::keyed_hash(&chain.last()?.key.0, name.as_bytes());
+        Some(Self::after(chain, BlockKey(*hash.as_bytes())))
+    }
+
     /// The slot of the run, and so of the block.
     pub const fn slot(&self) -> u16 {
         self.run.slot()

@@ -38,6 +38,7 @@ pub use ultrakv_cluster_transport::{self as lane, peer, trace};
 pub use ultrakv_wire::{Incarnation, NodeId, frame as wire};
 
 pub use admin::access::{AccessError, TokenGrant, TokenStanding};
+pub use admin::lookups::ModelLookups;
 pub use admin::operate::{
     JobKind, JobReport, JoinReport, LayoutReport, NodeLayout, OperateError, SteppedAside,
 };

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use ultrakv_cluster::JobReport;
+use ultrakv_cluster::{JobReport, ModelLookups};
 
 /// The whole cluster, as one node gathers it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -59,6 +59,9 @@ pub struct NodeStats {
     pub uptime_ms: u64,
     /// Its counters.
     pub counters: Counters,
+    /// The lookups of engines, by service and model.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub models: Vec<ModelLookups>,
     /// The tiers that it has.
     pub tiers: Vec<TierUsage>,
     /// Its GPUs.

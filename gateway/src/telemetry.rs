@@ -80,6 +80,11 @@ pub fn describe() {
 
 fn describe_binary() {
     describe_counter!(
+        "ultrakv_engine_tokens_total",
+        Unit::Count,
+        "Tokens of the prompts that engines looked up, by service, model and result."
+    );
+    describe_counter!(
         "ultrakv_binary_requests_total",
         Unit::Count,
         "Requests of the binary protocol, by operation and error code."

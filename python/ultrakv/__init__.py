@@ -3,7 +3,7 @@
 from .client import Client, Namespace
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
 from .gpu import GpuPages, GpuTensor
-from .keys import Keys
+from .keys import Keys, Match
 from .layout import Layout
 
 __all__ = [
@@ -13,6 +13,7 @@ __all__ = [
     "GpuTensor",
     "Keys",
     "Layout",
+    "Match",
     "Namespace",
     "RequestError",
     "UltraKVError",

@@ -8,7 +8,7 @@ import json
 import socket
 import ssl
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from time import monotonic
 from typing import Any
 
@@ -28,6 +28,8 @@ CLOSED = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 _REGIONS_MAX = 64
 _PARTS_MAX = 512
+# A large block is hashed and sent in pieces of this size. Smaller ones cost more in system calls than they save in cache misses.
+_SEND_BYTES = 2 << 20
 _HELD = 0x8000
 _NOT_STORED = 2
 # A connection with GPU pages has no other region.
@@ -56,6 +58,11 @@ def _members_by_placement(nodes: bytes) -> dict[int, Member]:
     return {number | flag: member for number, member in enumerate(_members(json.loads(nodes))) for flag in (0, _HELD)}
 
 
+def _options(options: Mapping[str, Any]) -> bytes:
+    """Those that are set, as members to append to the JSON options."""
+    return b"".join(b',"%s":%s' % (name.encode(), json.dumps(value).encode()) for name, value in options.items() if value)
+
+
 def _count_stored(outcomes: bytes) -> int:
     return (outcomes + bytes([_NOT_STORED])).index(_NOT_STORED)
 
@@ -75,6 +82,7 @@ class Connection:
             self.local: str | None = description["local"]
             self.block_bytes_max: int = description["block_bytes_max"]
             self.members = _members(description["nodes"])
+            self.has_codecs: bool = description.get("codecs", False)
             # The GPUs on which this connection can register pages.
             self.gpus: list[str] = description.get("gpus", []) if self.is_local else []
         except BaseException:
@@ -147,12 +155,20 @@ class Connection:
             with chain.route.learning(self.stream.deadline):
                 if self.node not in chain.route.handles:
                     self.locate(chain, chain.total - 1)
-        items = b"".join(map(_ITEM.pack, positions, places.numbers, places.offsets, map(len, views)))
-        return frame(kind, self._encode(chain, positions[-1] + 1, self._handle(chain)) + _U32.pack(len(views)) + items)
+        lengths = [sum(length for _, length in chain.segments)] * len(views) if chain.segments else map(len, views)
+        items = b"".join(map(_ITEM.pack, positions, places.numbers, places.offsets, lengths))
+        encoded = self._encode(chain, positions[-1] + 1, self._handle(chain), self._item_options(chain))
+        return frame(kind, encoded + _U32.pack(len(views)) + items)
 
-    def locate(self, chain: Chain, start: int) -> tuple[Location, str | None]:
-        """Locates the whole chain from `start`. A node of version 1 may not know the latest stores; its id is then returned too."""
-        wanted = chain.total - start
+    def _item_options(self, chain: Chain) -> bytes:
+        return _options({"attachments": chain.attachment and [chain.attachment], "segments": self.version > 1 and chain.segments})
+
+    def locate(self, chain: Chain, start: int, query: Mapping[str, Any] | None = None) -> tuple[Location, str | None]:
+        """Locates the whole chain from `start`, with the options in `query`.
+
+        A node of version 1 gets none of those, and may not know the latest stores; its id is then returned too.
+        """
+        wanted, flags = chain.total - start, 0
         if self.version == 1:
             body = self._call(LOCATE, self._encode(chain, chain.total))
             (count,), first = _U32.unpack_from(body), _U32.size
@@ -161,19 +177,21 @@ class Connection:
         else:
             handle = self._handle(chain)
             keep = not handle and chain.needs_handle
-            options = b',"start":%d,"keep":%s' % (start, b"true" if keep else b"false")
+            options = b',"start":%d,"keep":%s' % (start, b"true" if keep else b"false") + _options(query or {})
             body = self._call(LOCATE, self._encode(chain, chain.total, handle, options))
             (handle, count), first = _HANDLE.unpack_from(body), _HANDLE.size
             if keep:
                 chain.route.handles[self.node] = handle
             placements = struct.unpack_from(f"<{count}H", body, first)
             cached = count - (placements[-1] < _HELD)
-        members = list(map(_members_by_placement(body[first + 2 * count :]).__getitem__, placements))
+            flags = cached * len(query["attachments"]) if query else 0
+        rest = body[first + 2 * count :]
+        members = list(map(_members_by_placement(rest[flags:]).__getitem__, placements))
         if placements[-1] < _HELD:
             members += members[-1:] * (wanted - len(members))
         if len(members) != wanted:
             raise ProtocolError("the placements do not match the request")
-        return Location(start, start + cached, members), self.node if self.version == 1 else None
+        return Location(start, start + cached, members, self.node, rest[:flags]), self.node if self.version == 1 else None
 
     def expect(self, chain: Chain) -> None:
         self._call(EXPECT, self._encode(chain, chain.count))
@@ -181,7 +199,7 @@ class Connection:
     def load(self, chain: Chain, batch: Batch) -> None:
         """Loads the rest of a batch, up to the first miss."""
         positions, views = batch.positions[batch.done :], batch.views[batch.done :]
-        numbers, offsets, regions = places = self._places(views)
+        numbers, offsets, regions = places = _memory.private(len(views)) if chain.segments and self.version == 1 else self._places(views)
         request = self._request(LOAD, chain, positions, views, places)
         stream = self.stream
         received, intact = 0, len(views)
@@ -197,7 +215,9 @@ class Connection:
                     raise ProtocolError("a block does not match the request")
                 if not numbers[received]:
                     hasher = xxh3_64(preamble, seed)
-                    stream.read_into(view[:length], hasher.update)
+                    for offset, size in chain.segments or ((0, length),):
+                        stream.read_into(view[offset : offset + min(size, length)], hasher.update)
+                        length -= min(size, length)
                     if hasher.intdigest() != checksum:
                         intact = min(intact, received)
                 received += 1
@@ -209,7 +229,8 @@ class Connection:
             # The node may write later, when the caller uses the memory again.
             for at in range(received, len(views)):
                 if numbers[at]:
-                    regions[numbers[at]].detach(offsets[at], len(views[at]))
+                    for offset, size in chain.segments or ((0, len(views[at])),):
+                        regions[numbers[at]].detach(offsets[at] + offset, size)
             raise
         finally:
             # Another thread may have detached a page meanwhile.
@@ -256,7 +277,8 @@ class Connection:
         """A LOAD or STORE of GPU pages. However it ends, the pages can be reused afterwards."""
         items = [_ITEM.pack(position, _PAGES_REGION, page, block_bytes) for position, page in enumerate(pages, start)]
         try:
-            body = self._call(kind, self._encode(chain, chain.count) + _U32.pack(len(items)) + b"".join(items))
+            encoded = self._encode(chain, chain.count, options=self._item_options(chain))
+            body = self._call(kind, encoded + _U32.pack(len(items)) + b"".join(items))
         except UltraKVError:
             raise  # The node has finished with the pages.
         except BaseException:
@@ -291,14 +313,14 @@ class Connection:
                 hashed = len(view)
             if number:
                 checksum = xxh3_64_intdigest(view)
-            elif len(view) <= PIECE_BYTES:
+            elif len(view) <= _SEND_BYTES:
                 checksum = xxh3_64_intdigest(view)
                 parts.append(view)
             else:
                 hasher = xxh3_64()
-                for at in range(0, len(view), PIECE_BYTES):
+                for at in range(0, len(view), _SEND_BYTES):
                     send(parts)
-                    parts.append(view[at : at + PIECE_BYTES])
+                    parts.append(view[at : at + _SEND_BYTES])
                     hasher.update(parts[0])
                 checksum = hasher.intdigest()
             parts.append(_U64.pack(checksum))

@@ -168,6 +168,11 @@ def _shared_region(live: list[Region | None], address: int, length: int) -> Regi
     return None
 
 
+def region_at(address: int, length: int) -> Region | None:
+    """The region in which all of these bytes are shared."""
+    return _shared_region([ref() for ref in regions.copy().values()], address, length)
+
+
 def find_places(views: list[memoryview]) -> Places:
     live = [ref() for ref in regions.copy().values()]
     if not live:

@@ -7,6 +7,7 @@ import functools
 import json
 import logging
 import math
+import operator
 import os
 import ssl
 import threading
@@ -23,11 +24,12 @@ from ._cluster import Cluster, Node
 from ._connection import LOAD, STORE, VERSION_MAX, Batch, Connection
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor
-from .keys import Chain, Location, Member
+from .keys import Chain, Location, Match, Member
 from .layout import Layout
 
 logger = logging.getLogger("ultrakv")
 T = TypeVar("T")
+Segments = Sequence[tuple[int, int]]
 
 _CALL_THREADS = 8
 _TRANSFER_THREADS = 32
@@ -202,7 +204,11 @@ class Client:
             raise RequestError("option_invalid", "tokens must be an int")
         options = {"model": model, "layout": None if layout is None else asdict(layout), "salt": salt, "tokens": tokens}
         text = json.dumps({k: v for k, v in options.items() if v is not None})
-        return Namespace(self, text.encode()[:-1])
+        return Namespace(self, text.encode()[:-1], model)
+
+    def has_codecs(self, *, timeout: float | None = None) -> bool:
+        """Whether the service compresses or quantizes blocks, so that declaring a `Layout` pays. Raises `UnavailableError`."""
+        return self._cluster.run(None, lambda connection: connection.has_codecs, self._deadline(timeout))
 
     def buffer(self, nbytes: int) -> memoryview:
         """Zeroed memory that nodes on this machine read and fill directly.
@@ -264,11 +270,11 @@ class Client:
         chain.may_use_handles = False
         return self._cluster.run(node, attempt, deadline, limit)
 
-    def _locate(self, chain: Chain, start: int, deadline: float) -> Location:
+    def _locate(self, chain: Chain, start: int, deadline: float, query: Mapping[str, Any] | None = None) -> Location:
         cluster = self._cluster
         limit = cluster.response_timeout * (1 + chain.total / _KEYS_PER_TIMEOUT)
         # A node places new chains near the client only if it is asked on its Unix socket.
-        location, lagging = self._run(cluster.local_node(deadline), chain, lambda c: c.locate(chain, start), deadline, limit)
+        location, lagging = self._run(cluster.local_node(deadline), chain, lambda c: c.locate(chain, start, query), deadline, limit)
         self._located_at = monotonic()
         # In version 1, only the node named for a block can deny it.
         asked = {lagging}
@@ -319,20 +325,34 @@ class Client:
         for future in futures:
             future.result()
 
-    def _holders(self, chain: Chain, deadline: float) -> list[Member]:
-        """The holder of each block up to the first missing one."""
-        # Without a handle to fill, the node hashes the keys only up to that block.
+    def _match(self, chain: Chain, names: list[str], prefetch: bool, count_as: str | None, deadline: float) -> Match:
+        # Without a handle to fill, the node hashes the keys only up to the first missing block.
         chain.needs_handle = chain.is_reused
+        cluster, locations = self._cluster, []
+        query = {"attachments": names, "prefetch": prefetch}
+        if chain.count:
+            # Only a node on this machine gains by fetching from the holder.
+            is_near = prefetch and cluster.local_node(deadline) is not None
+            locations.append(found := self._locate(chain, 0, deadline, query | {"prefetch": is_near, "count_as": count_as}))
+            holder = found.members[found.end - 1]
+            # The holder knows its latest attachments before the directory does, and has the disk to read from.
+            if found.end and ((names or prefetch) if holder.id != found.source else prefetch and not is_near):
+                node = cluster.node(holder, deadline)
+                locations.append(self._run(node, chain, lambda c: c.locate(chain, 0, query)[0], deadline, cluster.response_timeout))
+        blocks = min(locations[0].end, chain.count) if locations else 0
+        attached = dict.fromkeys(names, bytes(blocks))
+        for location in locations:
+            for at, name in enumerate(names):
+                flags = location.attached[at * location.end : (at + 1) * location.end].ljust(blocks, b"\0")
+                attached[name] = bytes(map(operator.or_, attached[name], flags))
+        return Match(blocks, attached)
+
+    def _lookup(self, chain: Chain, count_as: str | None, deadline: float) -> int:
         try:
-            if chain.count:
-                location = self._locate(chain, 0, deadline)
-                return location.members[: min(location.end, chain.count)]
+            return self._match(chain, [], False, count_as, deadline).blocks
         except UnavailableError as error:
             logger.debug("treated as a miss: %s", error)
-        return []
-
-    def _lookup(self, chain: Chain, deadline: float) -> int:
-        return len(self._holders(chain, deadline))
+            return 0
 
     def _load(self, chain: Chain, start: int, views: list[memoryview], deadline: float) -> int:
         if not views:
@@ -364,7 +384,8 @@ class Client:
         else:
             location = self._location(chain, start, 0, deadline)
             # One batch, so that no block precedes its parent, unless a node of version 1 has spread the chain.
-            batches = _batches(location, max(start, location.end), views[max(0, location.end - start) :])
+            first = start if chain.attachment else max(start, location.end)
+            batches = _batches(location, first, views[first - start :])
         self._transfer(Connection.store, chain, batches, deadline)
         return _first_undone(batches, chain.count) - start
 
@@ -378,30 +399,68 @@ class Namespace:
     methods return at once; leave their buffers alone until the future is done.
     """
 
-    def __init__(self, client: Client, options: bytes) -> None:
+    def __init__(self, client: Client, options: bytes, model: str = "") -> None:
         self._client = client
         self._options = options
+        self._model = model
+        self._attachment: str | None = None
+
+    def attachment(self, name: str) -> Namespace:
+        """A view whose loads and stores move the blocks' attachments of this name, such as a recurrent state, and not the blocks.
+
+        An attachment is opaque, is placed with its block, and is evicted before it.
+        """
+        if not isinstance(name, str) or not name:
+            raise RequestError("option_invalid", "an attachment's name is a string that is not empty")
+        view = Namespace(self._client, self._options, self._model)
+        view._attachment = name
+        return view
+
+    def _chain(self, keys: Sequence[bytes], hints: bytes = b"") -> Chain:
+        chain = Chain(self._options + hints, keys, (self._client, self._options))
+        chain.attachment = self._attachment
+        return chain
 
     def lookup(self, keys: Sequence[bytes], *, timeout: float | None = None) -> int:
         """The length of the cached prefix. An unavailable cache is a miss."""
         deadline = self._client._deadline(timeout)
-        return self._client._lookup(Chain(self._options, keys, self), deadline)
+        return self._client._lookup(self._chain(keys), self._model, deadline)
 
     def lookup_async(self, keys: Sequence[bytes], *, timeout: float | None = None) -> Future[int]:
         deadline = self._client._deadline(timeout)
-        chain = Chain(self._options, keys, self)
-        return self._client._submit(self._client._lookup, chain, deadline)
+        return self._client._submit(self._client._lookup, self._chain(keys), self._model, deadline)
 
-    def load(self, keys: Sequence[bytes], buffers: Iterable[Any], start: int = 0, *, timeout: float | None = None) -> int:
+    def match(
+        self,
+        keys: Sequence[bytes],
+        attachments: Iterable[str] = (),
+        *,
+        prefetch: bool = False,
+        count_as: str | None = None,
+        timeout: float | None = None,
+    ) -> Match:
+        """As `lookup`, and also finds the blocks' attachments of these names. Raises `UnavailableError`.
+
+        With `prefetch`, nodes start to bring the prefix up from disk and to this machine.
+        The node's statistics count the result only if `count_as` names a model.
+        """
+        return self._client._match(self._chain(keys), list(attachments), prefetch, count_as, self._client._deadline(timeout))
+
+    def load(
+        self, keys: Sequence[bytes], buffers: Iterable[Any], start: int = 0, *, segments: Segments = (), timeout: float | None = None
+    ) -> int:
         """Fills the buffers with the blocks of `keys[start:]`, up to the first miss.
 
         Returns how many it filled. The contents of the other buffers are undefined.
-        An unavailable cache is a miss.
+        An unavailable cache is a miss. With `segments`, a block goes to those
+        ``(offset, length)`` parts of its buffer, in order; the rest is left alone.
         """
-        return self._client._load(*self._load_call(keys, buffers, start, timeout))
+        return self._client._load(*self._load_call(keys, buffers, start, segments, timeout))
 
-    def load_async(self, keys: Sequence[bytes], buffers: Iterable[Any], start: int = 0, *, timeout: float | None = None) -> Future[int]:
-        call = self._load_call(keys, buffers, start, timeout)
+    def load_async(
+        self, keys: Sequence[bytes], buffers: Iterable[Any], start: int = 0, *, segments: Segments = (), timeout: float | None = None
+    ) -> Future[int]:
+        call = self._load_call(keys, buffers, start, segments, timeout)
         return self._client._submit(self._client._load, *call)
 
     def store(
@@ -447,7 +506,7 @@ class Namespace:
         deadline = self._client._deadline(timeout)
         if not 0 <= start <= _length(keys) - len(pages):
             raise _count_error(keys, pages, start)
-        return gpu._transfer(LOAD, Chain(self._options, keys[: start + len(pages)]), start, pages, deadline)
+        return gpu._transfer(LOAD, self._chain(keys[: start + len(pages)]), start, pages, deadline)
 
     def store_pages(
         self,
@@ -463,26 +522,32 @@ class Namespace:
         deadline = self._client._deadline(timeout)
         if not 0 <= start == _length(keys) - len(pages):
             raise _count_error(keys, pages, start)
-        return gpu._transfer(STORE, Chain(self._options + _milliseconds("ttl", ttl), keys), start, pages, deadline)
+        return gpu._transfer(STORE, self._chain(keys, _milliseconds("ttl", ttl)), start, pages, deadline)
 
     def expect(self, keys: Sequence[bytes], next_use: float, *, timeout: float | None = None) -> None:
         """Hints to eviction that the chain will be used in `next_use` seconds."""
         client = self._client
         deadline = client._deadline(timeout)
-        hinted = Chain(self._options + _milliseconds("next_use", next_use), keys)
-        for holder in set(client._holders(Chain(self._options, keys, self), deadline)):
+        hinted = self._chain(keys, _milliseconds("next_use", next_use))
+        blocks, location = client._lookup(hinted, None, deadline), hinted.route.location
+        for holder in set(location.members[:blocks] if location else ()):
             node = client._cluster.node(holder, deadline)
             with contextlib.suppress(UnavailableError):
                 client._cluster.run(node, lambda c: c.expect(hinted), deadline)
 
     def _load_call(
-        self, keys: Sequence[bytes], buffers: Iterable[Any], start: int, timeout: float | None
+        self, keys: Sequence[bytes], buffers: Iterable[Any], start: int, segments: Segments, timeout: float | None
     ) -> tuple[Chain, int, list[memoryview], float]:
         deadline = self._client._deadline(timeout)
         views = _memory.views_of(buffers, start, writable=True)
         if not 0 <= start <= _length(keys) - len(views):
             raise _count_error(keys, views, start)
-        return Chain(self._options, keys[: start + len(views)], self), start, views, deadline
+        chain = self._chain(keys[: start + len(views)])
+        if segments and views:
+            chain.segments, shortest = list(segments), min(map(len, views))
+            if not all(0 <= offset < offset + length <= shortest for offset, length in segments):
+                raise RequestError("buffer_invalid", "a segment is empty, or not inside every buffer")
+        return chain, start, views, deadline
 
     def _store_call(
         self, keys: Sequence[bytes], buffers: Iterable[Any], start: int, ttl: float | None, next_use: float | None, timeout: float | None
@@ -492,7 +557,7 @@ class Namespace:
         if not 0 <= start == _length(keys) - len(views):
             raise _count_error(keys, views, start)
         hints = _milliseconds("ttl", ttl) + _milliseconds("next_use", next_use)
-        return Chain(self._options + hints, keys, self), start, views, deadline
+        return self._chain(keys, hints), start, views, deadline
 
 
 def _length(keys: Sequence[bytes]) -> int:

@@ -29,6 +29,16 @@ class Location(NamedTuple):
     start: int
     end: int
     members: list[Member]
+    # The node that was asked, and its flag for each attachment and each cached block.
+    source: str = ""
+    attached: bytes = b""
+
+
+class Match(NamedTuple):
+    """The length of a cached prefix. For each attachment, `attached` has a byte for each of those blocks: 1 if it is cached too."""
+
+    blocks: int
+    attached: dict[str, bytes]
 
 
 class Route:
@@ -114,6 +124,9 @@ class Chain:
         self.is_reused = self._keys is keys
         self.needs_handle = self.is_reused or self.total >= _KEPT_KEYS_MIN
         self.may_use_handles = True
+        # The attachment that a LOAD or STORE moves in place of each block, and the parts of each buffer that a LOAD fills.
+        self.attachment: str | None = None
+        self.segments: Sequence[tuple[int, int]] = ()
         self.route = self._keys._routes.setdefault(namespace, Route())
 
     def encode_keys(self, count: int) -> bytes:

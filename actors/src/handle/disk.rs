@@ -15,6 +15,9 @@ use crate::{Disk, Domain, RequestError};
 /// Reads whose blocks wait to be promoted. The blocks of further reads stay on disk only.
 const PROMOTIONS_MAX: usize = 4;
 const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
+/// Prefetches that wait or run, and the bytes that one reads at a time.
+const PREFETCHES_MAX: usize = 64;
+const PREFETCH_WINDOW_BYTES: u64 = 16 << 20;
 /// Blocks that a shard hands to the disk in one turn before a stop.
 const PERSIST_BLOCKS: u32 = 256;
 
@@ -24,6 +27,9 @@ pub(crate) struct DiskTier {
     /// How many blocks are read ahead; 0 for none.
     read_ahead_blocks: u32,
     promotions: Arc<Semaphore>,
+    prefetches: Arc<Semaphore>,
+    /// Prefetches run one at a time, so the request that was queued first is ready first.
+    prefetch_order: Arc<Mutex<()>>,
     /// Promotions take turns, so that each block of a chain finds its parent.
     order: Arc<Mutex<()>>,
 }
@@ -34,6 +40,8 @@ impl DiskTier {
             disk,
             read_ahead_blocks,
             promotions: Arc::new(Semaphore::new(PROMOTIONS_MAX)),
+            prefetches: Arc::new(Semaphore::new(PREFETCHES_MAX)),
+            prefetch_order: Arc::default(),
             order: Arc::default(),
         }
     }
@@ -70,6 +78,57 @@ impl CacheHandle {
         if !keys.is_empty() {
             tier.disk.read_ahead(keys);
         }
+    }
+
+    /// Copies those of these blocks that are only on disk into memory: in the background, in order, and up to a quarter of the budget.
+    pub fn prefetch_from_disk(&self, domain: Domain, addresses: Vec<BlockAddress>) {
+        let tier = self.inner.disk.as_ref();
+        let Some(tier) = tier.filter(|tier| tier.read_ahead_blocks > 0) else {
+            return;
+        };
+        let Ok(permit) = Arc::clone(&tier.prefetches).try_acquire_owned() else {
+            return;
+        };
+        let (cache, order) = (self.clone(), Arc::clone(&tier.prefetch_order));
+        let deadline = tier.disk.deadline(PROMOTE_WITHIN);
+        tokio::spawn(async move {
+            let _first = order.lock().await;
+            // What is not prefetched is read when it is loaded.
+            let _late = cache.promote_absent(&domain, &addresses, deadline).await;
+            drop(permit);
+        });
+    }
+
+    async fn promote_absent(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<(), RequestError> {
+        let is_resident = self.are_resident(addresses, deadline).await?;
+        let mut bytes_left = self.bytes_max() / 4;
+        let mut absent = Vec::new();
+        for (address, is_resident) in addresses.iter().zip(is_resident) {
+            let bytes = self
+                .disk()
+                .and_then(|disk| disk.payload_bytes(&address.key));
+            if let Some(bytes) = bytes.filter(|_| !is_resident) {
+                let Some(left) = bytes_left.checked_sub(bytes) else {
+                    break;
+                };
+                bytes_left = left;
+                absent.push((left / PREFETCH_WINDOW_BYTES, *address));
+            }
+        }
+        for window in absent.chunk_by(same_window) {
+            let (window, mut leases): (Vec<_>, Vec<_>) =
+                window.iter().map(|(_, address)| (*address, None)).unzip();
+            let puts = self
+                .read_missing(domain, &window, &mut leases, deadline)
+                .await?;
+            self.promote(domain, puts, deadline).await;
+        }
+        Ok(())
     }
 
     /// Fills the gaps in `leases` from disk, and returns those blocks as they would be promoted.
@@ -192,4 +251,8 @@ impl CacheHandle {
         let from_gpus = self.persist_gpus(disk, deadline).await;
         disk.flush(true, deadline).await.and(from_gpus)
     }
+}
+
+const fn same_window(one: &(u64, BlockAddress), other: &(u64, BlockAddress)) -> bool {
+    one.0 == other.0
 }

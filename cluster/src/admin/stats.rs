@@ -8,6 +8,7 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_cluster_transport::mesh::{ReportError, StatsReporter};
 use ultrakv_wire::NodeId;
 
+use super::lookups::LookupCounters;
 use crate::handle::ClusterHandle;
 use crate::start::monitor;
 
@@ -29,6 +30,7 @@ pub(crate) struct TrafficCounters {
     found: AtomicU64,
     not_found: AtomicU64,
     written: AtomicU64,
+    pub(super) lookups: LookupCounters,
 }
 
 impl ClusterHandle {

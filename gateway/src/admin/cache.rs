@@ -57,7 +57,11 @@ async fn stats(
     let service = state.processor.services().stats(&caller.service).await;
     let settings = SettingsAnswer::of(&state, &caller.service);
     let gpus = state.cluster.cache().gpu_report().devices;
-    Ok(Json(StatsAnswer::new(&figures, gpus, service, settings)))
+    let mut models = state.cluster.model_lookups();
+    models.retain(|model| model.service == caller.service);
+    Ok(Json(StatsAnswer::new(
+        &figures, gpus, service, settings, models,
+    )))
 }
 
 /// Clears the caller's cache.

@@ -4,6 +4,7 @@ mod dashboard;
 mod rates;
 mod screen;
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use serde_json::json;
@@ -105,6 +106,9 @@ fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments)
         tiers(&overview.tiers)
     )];
     if arguments.verbose {
+        for cells in model_cells(overview) {
+            lines.push(format!("  model {}", cells.join(" | ")));
+        }
         for node in &overview.nodes {
             lines.push(format!("  {}", node_cells(earlier, node).join(" | ")));
         }
@@ -122,6 +126,28 @@ fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments)
     }
     let lines: Vec<_> = lines.iter().map(|line| printable(line)).collect();
     lines.join("\n")
+}
+
+/// The hit and missed tokens of each model, summed over the nodes.
+fn model_cells(overview: &Overview) -> Vec<[String; 5]> {
+    let mut sums = BTreeMap::<_, (u64, u64)>::new();
+    let stats = overview.nodes.iter().filter_map(|node| node.stats.as_ref());
+    for row in stats.flat_map(|stats| &stats.models) {
+        let (hit, missed) = sums.entry((&row.model, &row.service)).or_default();
+        *hit = hit.saturating_add(row.hit_tokens);
+        *missed = missed.saturating_add(row.missed_tokens);
+    }
+    let cells = sums.into_iter().map(|((model, service), (hit, missed))| {
+        let share = rates::float(hit) / rates::float(hit.saturating_add(missed).max(1));
+        [
+            model.clone(),
+            service.clone(),
+            format!("hits {}", format::share(share)),
+            format!("{} tokens hit", format::count(hit)),
+            format!("{} missed", format::count(missed)),
+        ]
+    });
+    cells.collect()
 }
 
 fn summary(overview: &Overview) -> String {

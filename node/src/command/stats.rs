@@ -64,6 +64,12 @@ const FIGURES: &[(&str, &str, Unit)] = &[
     ("memory resident", "/memory/resident_bytes", Unit::Bytes),
 ];
 
+/// The figures of each model that engines look up.
+const MODEL_FIGURES: &[(&str, &str, Unit)] = &[
+    ("hit tokens", "/hit_tokens", Unit::Count),
+    ("missed tokens", "/missed_tokens", Unit::Count),
+];
+
 /// The figures of each GPU.
 const GPU_FIGURES: &[(&str, &str, Unit)] = &[
     ("name", "/name", Unit::Text),
@@ -97,7 +103,14 @@ pub(super) async fn run(stats: &StatsArguments) -> Result<(), Failure> {
 }
 
 fn rows(body: &Value) -> Vec<Vec<String>> {
-    let mut rows = rows_of(body, "", FIGURES);
+    let mut rows = Vec::new();
+    let models = body.get("models").and_then(Value::as_array);
+    for model in models.into_iter().flatten() {
+        let name = model.get("model").and_then(Value::as_str);
+        let prefix = format!("{}: ", name.unwrap_or_default());
+        rows.extend(rows_of(model, &prefix, MODEL_FIGURES));
+    }
+    rows.extend(rows_of(body, "", FIGURES));
     let gpus = body.get("gpus").and_then(Value::as_array);
     for gpu in gpus.into_iter().flatten() {
         let prefix = format!("GPU {} ", gpu.get("ordinal").unwrap_or(&Value::Null));

@@ -23,7 +23,7 @@ WITH_MARKUP = f"""{{
 TOKEN = "token-of-admin-0123456789"
 
 
-def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str) -> None:
+def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str, connect) -> None:
     service = "<img src><script>x</script>"
     started = clientlib.start_node(binary, {"services": {"sales": {}}}, arguments=["--set", f"services.{service}.weight=1"])
     with started as node, browser.visit(f"http://{node.admin}/") as page:
@@ -34,9 +34,12 @@ def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str) -> No
         page.await_text("sales\t32.0 KiB")
         clientlib.wait_until(lambda: api.read(["a", "b"]) and "100.0 %" in page.text(), "the hit rate")
         assert page.evaluate("document.querySelectorAll('#charts path[d*=L]').length") > 0
+        cache, keys = connect(node).namespace("org/model", tokens=16), clientlib.chain(4)
+        assert cache.store(keys[:1], [b"block"]) == cache.lookup(keys)
+        page.await_text("25.0 %\t16\t48")
         page.evaluate(WITH_MARKUP)
         page.await_text(f"sales{MARKUP}")
-        for part in ("nodes", "tiers", "jobs", "findings"):
+        for part in ("models", "nodes", "tiers", "jobs", "findings"):
             assert MARKUP in page.evaluate(f"document.getElementById('{part}').innerText")
         assert page.evaluate("[document.images.length, document.scripts.length]") == [0, 1]
         requests = [event["request"] for event in page.events("Network.requestWillBeSent")]

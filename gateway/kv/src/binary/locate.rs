@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::BufMut as _;
+use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cluster::block::Location;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::client::CACHED;
+use ultrakv_wire::client::{CACHED, KEYS_MAX};
 
 use super::namespace::Request;
 use super::session::{Session, to_json};
@@ -21,10 +22,9 @@ impl Session {
         let cluster = &self.shared.state.cluster;
         if request.prefetch {
             let chain = request.addresses().to_vec();
+            // With no tokens the fetch is not weighed against the embedded model's prefill: an engine loads its hit in any case.
             // A busy prefetcher only costs time.
-            let _busy = cluster
-                .prefetch()
-                .arrived(&request.domain, chain, request.tokens, None);
+            let _busy = cluster.prefetch().arrived(&request.domain, chain, 0, None);
         }
         let affinity = match self.socket.is_local() {
             true => Affinity::Machine,
@@ -41,6 +41,10 @@ impl Session {
             let more = unresolved.len().min(8 * request.addresses().len());
             request.extend(unresolved.split_off(..more).unwrap_or_default());
         };
+        let total = request.addresses().len() + unresolved.len();
+        let attached = self
+            .describe_hit(&request, found.holders.len(), total)
+            .await?;
         let located = |is_cached| move |node| Location { node, is_cached };
         let mut locations: Vec<Location> = found.holders.into_iter().map(located(true)).collect();
         let mut body = Vec::new();
@@ -75,7 +79,53 @@ impl Session {
                 number
             });
         }
+        body.extend(attached);
         body.extend(to_json(&nodes));
         Ok(body)
+    }
+
+    /// Returns a byte for each attachment and each of the `cached` blocks, which is 1 if that is cached too. If the request asks
+    /// for it, it also counts the hit among `total` blocks, and prefetches it from disk.
+    async fn describe_hit(
+        &self,
+        request: &Request,
+        cached: usize,
+        total: usize,
+    ) -> Result<Vec<u8>, Problem> {
+        let (cluster, start) = (&self.shared.state.cluster, request.start);
+        let (chain, _) = request.addresses().split_at(start + cached);
+        let mut wanted = request.prefetch.then(|| chain.split_at(start).1.to_vec());
+        let (mut flags, mut usable) = (Vec::new(), cached);
+        for name in &request.attachments {
+            let addresses: Vec<BlockAddress> = (start..chain.len())
+                .filter_map(|last| BlockAddress::attached(chain.get(..=last)?, name))
+                .collect();
+            let found = cluster.locate(&addresses, request.deadline).await?;
+            let end = found
+                .iter()
+                .rposition(|it| it.is_cached)
+                .map_or(0, |last| last + 1);
+            usable = usable.min(end);
+            if let Some(wanted) = &mut wanted {
+                // A load needs only the last window or state.
+                let backwards = addresses.iter().zip(&found).take(end).rev();
+                wanted.extend(backwards.map_while(|(address, it)| it.is_cached.then_some(address)));
+                wanted.truncate(KEYS_MAX);
+            }
+            flags.extend(found.iter().map(|it| u8::from(it.is_cached)));
+            tokio::task::yield_now().await;
+        }
+        if let Some(wanted) = wanted {
+            cluster.cache().prefetch_from_disk(request.domain, wanted);
+        }
+        if let Some((service, model)) = &request.count_as {
+            let tokens = |blocks| u64::try_from(blocks).unwrap_or(0) * u64::from(request.tokens);
+            cluster.count_lookup(
+                service,
+                model,
+                (tokens(usable), tokens(total - start - usable)),
+            );
+        }
+        Ok(flags)
     }
 }

@@ -89,6 +89,9 @@ struct NodesAnswer {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     gpus: Vec<String>,
+    /// Whether the caller's service compresses or quantizes blocks, so that declaring their layout pays. Only in `HELLO`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    codecs: Option<bool>,
     /// This node, then the other members that are up.
     nodes: Vec<NodeAddress>,
 }
@@ -122,6 +125,7 @@ impl NodesAnswer {
             local: state.local_socket.as_deref().map(str::to_owned),
             block_bytes_max: state.cluster.cache().block_bytes_max(),
             gpus: gpus.iter().map(|gpu| gpu.info().uuid.to_string()).collect(),
+            codecs: None,
             nodes: nodes.collect(),
         }
     }

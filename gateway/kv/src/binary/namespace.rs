@@ -22,6 +22,8 @@ use crate::name::SALT_BYTES_MAX;
 
 const MODEL_BYTES_MAX: usize = 1_024;
 const SEGMENTS_MAX: usize = 512;
+const ATTACHMENTS_MAX: usize = 64;
+const ATTACHMENT_NAME_BYTES_MAX: usize = 64;
 /// The keys that a lookup hashes before it first looks.
 const LOOKUP_KEYS_FIRST: usize = 256;
 
@@ -40,6 +42,9 @@ struct Options {
     start: Option<usize>,
     #[serde(default)]
     segments: Vec<Segment>,
+    #[serde(default)]
+    attachments: Vec<String>,
+    count_as: Option<String>,
 }
 
 impl Options {
@@ -67,7 +72,37 @@ impl Options {
                 "only LOAD takes segments, and at most {SEGMENTS_MAX}"
             )));
         }
+        let names_max = match kind {
+            _ if version == VERSION => 0,
+            Kind::Locate => ATTACHMENTS_MAX,
+            Kind::Load | Kind::Store => 1,
+            _ => 0,
+        };
+        let names = &options.attachments;
+        if names.len() > names_max || names.iter().any(|it| it.len() > ATTACHMENT_NAME_BYTES_MAX) {
+            return Err(invalid(&format!(
+                "this request takes at most {names_max} attachments, with names of up to {ATTACHMENT_NAME_BYTES_MAX} bytes"
+            )));
+        }
         Ok(options)
+    }
+
+    fn namespace(
+        &self,
+        state: &KvState,
+        caller: &Caller,
+    ) -> Result<(Domain, Namespace, Option<Shape>), Problem> {
+        let unsized_layout = || invalid("the layout has a dimension of 0, or its size overflows");
+        let shape = self.layout.map(|it| it.shape().ok_or_else(unsized_layout));
+        let (shape, salt) = (shape.transpose()?, self.salt.as_deref());
+        let domain = match shape.as_ref().map(|shape| shape.stored.kind) {
+            None | Some(BlockKind::Opaque) => state.cluster.domain(&caller.service, salt)?,
+            Some(BlockKind::Kv | BlockKind::Latent) => {
+                state.cluster.numbers_domain(&caller.service, salt)?
+            }
+        };
+        let encoded = shape.as_ref().map_or(&[][..], |shape| &shape.encoded);
+        Ok((domain, Namespace::new(&domain, &self.model, encoded), shape))
     }
 }
 
@@ -164,6 +199,10 @@ pub(super) struct Request {
     pub(super) items: Vec<Item>,
     /// `LOAD`: the parts of each item in a region; empty if it is contiguous.
     pub(super) segments: Vec<Segment>,
+    /// `LOCATE`: the attachments to look for. `LOAD`, `STORE`: the one that each item stands for, if any.
+    pub(super) attachments: Vec<String>,
+    /// `LOCATE`: the service and model under which hits and misses are counted.
+    pub(super) count_as: Option<(String, String)>,
     pub(super) layout: BlockLayout,
     /// The length of every block, if a layout was declared.
     pub(super) block_bytes: Option<u64>,
@@ -185,28 +224,15 @@ impl Request {
         admitted: Admitted,
     ) -> Result<(Self, Vec<&'a [u8]>), Problem> {
         let (state, options) = (&shared.state, Options::parse(chain.options, version, kind)?);
-        let (salt, start) = (options.salt.as_deref(), options.start.unwrap_or(0));
+        let start = options.start.unwrap_or(0);
         if start >= prefix.kept + chain.keys.len() {
             return Err(invalid("start must be less than the chain's length"));
         }
         metrics::counter!("ultrakv_binary_keys_total")
             .increment(u64::try_from(chain.keys.len()).unwrap_or(0));
-        let unsized_layout = || invalid("the layout has a dimension of 0, or its size overflows");
-        let shape = options
-            .layout
-            .map(|layout| layout.shape().ok_or_else(unsized_layout));
-        let shape = shape.transpose()?;
-        let layout = shape
-            .as_ref()
-            .map_or(BlockLayout::OPAQUE, |shape| shape.stored);
-        let domain = match layout.kind {
-            BlockKind::Opaque => state.cluster.domain(&caller.service, salt)?,
-            BlockKind::Kv | BlockKind::Latent => {
-                state.cluster.numbers_domain(&caller.service, salt)?
-            }
-        };
-        let encoded = shape.as_ref().map_or(&[][..], |shape| &shape.encoded);
-        let namespace = Namespace::new(&domain, &options.model, encoded);
+        let (domain, namespace, shape) = options.namespace(state, caller)?;
+        // A layout describes the chain's own blocks.
+        let shape = shape.filter(|_| options.attachments.is_empty());
         let tokens = options
             .layout
             .map(|layout| layout.tokens)
@@ -227,7 +253,11 @@ impl Request {
             keep: options.keep.unwrap_or(false),
             items: chain.items,
             segments: options.segments,
-            layout,
+            attachments: options.attachments,
+            count_as: options
+                .count_as
+                .map(|model| (caller.service.clone(), model)),
+            layout: shape.as_ref().map_or(BlockLayout::OPAQUE, |it| it.stored),
             block_bytes: shape.map(|shape| shape.block_bytes),
             tokens: tokens.unwrap_or(state.settings.cache.block_tokens),
             deadline: state
@@ -280,7 +310,8 @@ impl Request {
     /// For a load by a handle, the blocks that it counts as used: the rest of the handle's chain if it begins a transfer, and else
     /// none. Eviction thus sees one request, however many loads the transfer takes.
     pub(super) fn used_by_transfer(&self) -> Option<&[BlockAddress]> {
-        let first = self.items.first().filter(|_| self.has_handle)?.position();
+        let is_of_chain = self.has_handle && self.attachments.is_empty();
+        let first = self.items.first().filter(|_| is_of_chain)?.position();
         let rest = self.resolved.addresses.get(first..);
         Some(
             rest.filter(|_| self.resolved.begins_transfer(first))
@@ -288,13 +319,19 @@ impl Request {
         )
     }
 
+    /// The address of an item's block, and the chain before it.
+    pub(super) fn block_of(&self, item: &Item) -> Option<(BlockAddress, &[BlockAddress])> {
+        let chain = self.addresses().get(..=item.position())?;
+        match self.attachments.first() {
+            Some(name) => Some((BlockAddress::attached(chain, name)?, chain)),
+            None => chain.split_last().map(|(last, before)| (*last, before)),
+        }
+    }
+
     /// The addresses of the items.
     pub(super) fn item_addresses(&self) -> Vec<BlockAddress> {
-        let addresses = self
-            .items
-            .iter()
-            .filter_map(|item| self.addresses().get(item.position()));
-        addresses.copied().collect()
+        let blocks = self.items.iter().filter_map(|item| self.block_of(item));
+        blocks.map(|(address, _)| address).collect()
     }
 
     /// Counts block bytes against the caller's quota, and in the metrics.

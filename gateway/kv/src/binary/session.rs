@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use ultrakv_actors::Encoding;
 use ultrakv_gateway_core::auth::Verb;
 use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Credential;
@@ -200,15 +201,20 @@ impl Session {
             address: self.client.address,
         };
         self.shared.gate.await_key(&credential).await;
-        self.shared
-            .gate
-            .authorize(&credential, Verb::Read, Kind::Hello.name())?;
+        let gate = &self.shared.gate;
+        let caller = gate.authorize(&credential, Verb::Read, Kind::Hello.name())?;
         self.credential = Some(credential);
         self.version = hello
             .version_max
             .unwrap_or(0)
             .clamp(hello.version, VERSION_MAX);
-        Ok(to_json(&NodesAnswer::of(&self.shared.state, self.version)))
+        let state = &self.shared.state;
+        let domain = state.cluster.numbers_domain(&caller.service, None).ok();
+        let is_plain = |encoding| matches!(encoding, Encoding::Raw | Encoding::Late(None));
+        Ok(to_json(&NodesAnswer {
+            codecs: domain.map(|domain| !is_plain(domain.encoding())),
+            ..NodesAnswer::of(state, self.version)
+        }))
     }
 
     /// Whether the connection ends with this error: it is not authenticated, or the next frame cannot be found.

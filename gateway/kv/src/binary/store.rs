@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
 use ultrakv_cache::placement::Affinity;
-use ultrakv_cache::{BlockHeader, Pin, PutRefusal};
+use ultrakv_cache::{BlockAddress, BlockHeader, Pin, PutRefusal};
 use ultrakv_cluster::block::ChainWriter;
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
@@ -29,11 +29,12 @@ impl Session {
         check_lengths(request, cache.block_bytes_max())?;
         let gpu_region = self.check_items(request)?;
         let mut outcomes = Vec::with_capacity(request.items.len());
+        let mut attached = Vec::new();
         // Blocks behind a gap could never be part of a prefix.
         while let Some(items @ [_, ..]) = request.items.get(outcomes.len()..)
             && outcomes.last() != Some(&NOT_STORED)
         {
-            self.store_branch(state, request, items, &mut outcomes)
+            self.store_branch(state, request, (items, &mut attached), &mut outcomes)
                 .await?;
         }
         for item in request.items.get(outcomes.len()..).unwrap_or_default() {
@@ -49,18 +50,27 @@ impl Session {
         Ok(outcomes)
     }
 
-    /// Receives the leading items, as far as they are consecutive, go to one node and are stored.
+    /// Receives the leading items, as far as they are consecutive, go to one node and are stored. `attached` is the chain that
+    /// ends with the previous attachment, which is extended and not built anew for each.
     async fn store_branch(
         &mut self,
         state: &KvState,
         request: &Request,
-        items: &[Item],
+        (items, attached): (&[Item], &mut Vec<BlockAddress>),
         outcomes: &mut Vec<u8>,
     ) -> Result<(), Problem> {
         let Some(first) = items.first() else {
             return Ok(());
         };
-        let chain = (request.addresses(), first.position());
+        let (chain, items) = match request.block_of(first) {
+            // Each attachment is a branch of one block.
+            Some((address, before)) if !request.attachments.is_empty() => {
+                attached.pop();
+                attached.extend(before.iter().skip(attached.len()).chain([&address]));
+                ((attached.as_slice(), before.len()), items.split_at(1).0)
+            }
+            _ => ((request.addresses(), first.position()), items),
+        };
         let writer = state.cluster.write_chain(
             &request.domain,
             chain,
@@ -223,11 +233,11 @@ impl Session {
 
 /// An item's block, whose bytes are still to come.
 fn put_of(request: &Request, item: &Item) -> Option<BlockPut> {
-    let (address, before) = request.addresses().get(..=item.position())?.split_last()?;
+    let (address, before) = request.block_of(item)?;
     Some(BlockPut {
-        address: *address,
+        address,
         parent: before.last().map(|parent| parent.key),
-        depth: item.index,
+        depth: u32::try_from(before.len()).ok()?,
         header: BlockHeader::unsealed(request.layout, request.tokens, item.length),
         payload: Bytes::new(),
         pin: Pin::None,

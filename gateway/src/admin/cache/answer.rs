@@ -4,7 +4,7 @@
 
 use serde::Serialize;
 use ultrakv_actors::GpuShardReport;
-use ultrakv_cluster::{Check, PurgeReport};
+use ultrakv_cluster::{Check, ModelLookups, PurgeReport};
 use ultrakv_gateway_inference::process::LatencyStats;
 use ultrakv_gateway_inference::service_actor::ServiceStats;
 use ultrakv_gateway_inference::stats::{Figures, ratio};
@@ -15,6 +15,9 @@ use super::settings::SettingsAnswer;
 /// The node's statistics since it started.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct StatsAnswer {
+    /// For each `model` of the calling service, the `hit_tokens` and `missed_tokens` of engines' lookups at this node.
+    #[schema(value_type = Vec<Object>)]
+    models: Vec<ModelLookups>,
     /// (Response hits + prefix hits) / successful requests.
     hit_rate: f64,
     /// 1 - `hit_rate`; 0 before the first response.
@@ -224,9 +227,11 @@ impl StatsAnswer {
         gpus: Vec<GpuShardReport>,
         service: Option<ServiceStats>,
         settings: SettingsAnswer,
+        models: Vec<ModelLookups>,
     ) -> Self {
         let process = &figures.process;
         Self {
+            models,
             hit_rate: process.hit_rate,
             miss_rate: process.miss_rate,
             total_requests: process.total_requests,

@@ -116,6 +116,18 @@ function nodeRow(node) {
   return [node.label, badge(node.state), node.role, owned, count(node.slots_followed), ...figures];
 }
 
+// The tokens that engines looked up since the nodes started.
+function modelRows(nodes) {
+  const sums = new Map();
+  for (const { model, service, hit_tokens, missed_tokens } of nodes.flatMap((node) => node.stats?.models ?? [])) {
+    const key = `${service} ${model}`, [, , hit = 0, missed = 0] = sums.get(key) ?? [];
+    sums.set(key, [model, service, hit + hit_tokens, missed + missed_tokens]);
+  }
+  return [...sums.values()].map(([model, service, hit, missed]) => [
+    model, service, bar(hit, hit + missed, percent(hit / (hit + missed || 1))), count(hit), count(missed),
+  ]);
+}
+
 function finding({ code, is_problem, node, detail, advice }) {
   const label = element("span", `badge ${is_problem ? "bad" : "info"}`, code);
   return element("li", "", label, node ? `${node}: ${detail}` : detail, element("small", "", advice));
@@ -125,8 +137,11 @@ function draw({ cluster, nodes, tiers, services, jobs, findings }) {
   samples.push(rates(nodes));
   if (samples.length > HISTORY_MAX) samples.shift();
   byId("cluster").textContent = cluster == null ? "standalone node" : `cluster ${cluster}`;
+  const models = modelRows(nodes);
+  const hasOnlyEngines = models.length && samples.every((sample) => !sample.requests.perSecond);
+  table("models", ["Model", "Service", "Hit rate", "Hit tokens", "Missed tokens"], models);
   byId("charts").replaceChildren(
-    ...charts("requests", "Request hit rate", "Inference requests", "Request latency, p99"),
+    ...(hasOnlyEngines ? [] : charts("requests", "Request hit rate", "Inference requests", "Request latency, p99")),
     ...charts("blocks", "Block hit rate", "Cache operations", "Cache latency, p99"),
   );
   byId("findings").replaceChildren(...findings.map(finding));

@@ -38,6 +38,7 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
         boot_id: cluster.boot_id().to_string(),
         uptime_ms: u64::try_from(state.stats.uptime.elapsed().as_millis()).unwrap_or(u64::MAX),
         counters: counters(state, &figures, &writes),
+        models: cluster.model_lookups(),
         tiers: tiers(state, &figures, &gpus.devices),
         gpus: devices.collect(),
         services: services.collect(),

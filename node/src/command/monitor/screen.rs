@@ -1,4 +1,4 @@
-//! Draws the dashboard: charts of hits, throughput and latency, then tiers, nodes, GPUs and findings.
+//! Draws the dashboard: models, charts of hits, throughput and latency, then tiers, nodes, GPUs and findings.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use ratatui::widgets::{Block, LineGauge, Paragraph, RenderDirection, Row, Sparkl
 use ultrakv_gateway::overview::Overview;
 
 use super::rates::{Rates, Traffic, float};
-use super::{describe, gpu_cells, node_cells, printable, summary, usage};
+use super::{describe, gpu_cells, model_cells, node_cells, printable, summary, usage};
 
 /// Samples that are kept: more than a chart has columns.
 const HISTORY_MAX: usize = 256;
+const MODELS_MAX: usize = 8;
 
 #[derive(Default)]
 pub(super) struct Screen {
@@ -43,6 +44,7 @@ impl Screen {
             .iter()
             .map(|node| node_cells(&self.earlier, node));
         let (nodes, gpus) = (nodes.collect::<Vec<_>>(), gpu_cells(overview));
+        let models = model_cells(overview);
         // The lines and their border; an empty panel is left out.
         let height = |lines: usize| match lines {
             0 => 0,
@@ -51,6 +53,7 @@ impl Screen {
         let chart = (frame.area().height / 6).clamp(4, 10);
         let [
             title,
+            model_area,
             requests,
             blocks,
             tiers,
@@ -59,6 +62,7 @@ impl Screen {
             findings,
         ] = Layout::vertical([
             Length(1),
+            Length(height(models.len().min(MODELS_MAX))),
             Length(chart),
             Length(chart),
             Length(height(overview.tiers.len())),
@@ -74,6 +78,7 @@ impl Screen {
         };
         let text = printable(&format!(" UltraKV {name} | q quits | {status}"));
         frame.render_widget(Line::styled(text, colour), title);
+        frame.render_widget(table("Models", &models), model_area);
         self.charts(frame, requests, ("request", "requests/s"), |rates| {
             rates.requests
         });

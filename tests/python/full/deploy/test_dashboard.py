@@ -33,7 +33,7 @@ def query(port, expression):
         return []
 
 
-def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path):
+def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, connect):
     program = shutil.which("prometheus") or pytest.skip("prometheus is not installed")
     dashboard = json.loads((DEPLOY / "grafana/dashboard.json").read_text())
     (source,) = yaml.safe_load((DEPLOY / "grafana/datasource.yml").read_text())["datasources"]
@@ -57,9 +57,12 @@ def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path):
         (port,) = nodes.free_ports(1)
         command = [program, "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address=127.0.0.1:{port}"]
         with clientlib.process(command, port, cwd=tmp_path):
+            cache = connect(cluster.nodes[0], TOKENS["*:write"]).namespace("engine")
             deadline = time.monotonic() + 180
             while queries or query(port, "sum(up)") != ["3"]:
                 assert time.monotonic() < deadline, f"no data for {queries or 'some nodes'}"
+                cache.store(keys := clientlib.chain(1), [b"block"])
+                cache.lookup(keys)
                 # A miss, a prefix hit and a response hit.
                 prefix = f"{time.time()} " + "word " * 30
                 for ending in "abb":

@@ -1,0 +1,94 @@
+"""Attachments, segments, prefetching and the statistics of lookups."""
+
+import json
+
+import clientlib
+import disklib
+import lib
+import pytest
+from clientlib import KIB, MIB, chain, payload, split, wait_until
+from misbehaving import LOAD, Raw, frame, request
+from prometheus_client.parser import text_string_to_metric_families
+from ultrakv import Layout, Match, RequestError
+
+
+def test_every_node_finds_an_attachment_at_once_and_it_is_no_block(cluster, connect):
+    layout, keys = Layout("float16", 1, 1, 4, 1), chain(6)
+    caches = [connect(node, transport="tcp").namespace("hybrid", layout) for node in cluster.nodes]
+    assert caches[0].store(keys[:5], [bytes(16)] * 5) == 5
+    assert caches[1].attachment("window").store(keys[:4], [b"c", b"d"], 2) == 2
+    assert caches[2].attachment("state").store(keys[:4], [b"s"], 3) == 1
+    for cache in caches:
+        assert cache.match(keys, ["window", "state"]) == Match(5, {"window": b"\0\0\1\1\0", "state": b"\0\0\0\1\0"})
+        assert cache.attachment("window").load(keys, found := split(bytearray(3), 1), 2) == 2 and b"".join(found[:2]) == b"cd"
+        assert cache.lookup([*keys[:4], b"state"]) == 4
+    with pytest.raises(RequestError, match="options_invalid"):
+        caches[0].match(keys, map(str, range(65)))
+
+
+def test_segments_receive_a_block_and_nothing_else_changes(client):
+    cache, keys, memory = client.namespace("segments"), chain(2), client.buffer(20)
+    cache.store(keys, [b"abcde", b"fgh"])
+    memory[:] = b"." * 20
+    assert cache.load(keys, split(memory, 10), segments=[(8, 2), (1, 3)]) == 2
+    assert memory == b".cde....ab.h......fg"
+    with pytest.raises(RequestError, match="buffer_invalid"):
+        cache.load(keys, split(memory, 10), segments=[(8, 3)])
+
+
+@pytest.mark.parametrize("segments", [[(4090, 8)], [(0, 4), (2**64 - 2, 4)], [(0, 7)]])
+def test_the_node_refuses_segments_outside_the_region(guarded, connect, segments):
+    memory = connect(guarded).buffer(4096)
+    with Raw(guarded, local=True, version=2) as raw:
+        raw.register(1, memory.obj.fd)
+        raw.response()
+        raw.send(frame(LOAD, request(chain(1), [(0, 1, 0, 8)], (0, 0), segments=segments)))
+        assert json.loads(raw.response()[1])["code"] == "region_invalid"
+
+
+@pytest.mark.parametrize("transport", ["local", "tcp"])
+def test_a_prefetch_brings_a_chain_and_its_last_window_up_from_disk(binary, connect, tmp_path, transport):
+    keys = chain(40)
+    blocks = [payload(key, 16 * KIB) for key in keys]
+    with clientlib.start_node(binary, disklib.settings(64 * MIB, 256 * MIB, tmp_path)) as node:
+        cache = connect(disklib.loaded(node)).namespace("prefetch")
+        cache.store(keys, blocks)
+        for end in (20, 40):
+            cache.attachment("window").store(keys[:end], blocks[:2], end - 2)
+        disklib.restart(node)
+        cache = connect(node, transport=transport).namespace("prefetch")
+        assert cache.match(keys, ["window"], prefetch=True).blocks == 40
+        wait_until(lambda: json.loads(node.get("/api/v1/kv-cache/stats")[1])["cache"]["blocks"] == 42, "the prefetch")
+        read = disklib.report(node)["read_bytes"]
+        assert cache.load(keys, found := split(bytearray(40 * 16 * KIB), 16 * KIB)) == 40 and found == blocks
+        assert disklib.report(node)["read_bytes"] == read
+
+
+def test_a_prefetch_brings_a_chain_to_the_node_on_this_machine(binary, connect):
+    with clientlib.start_cluster(binary, 2, overrides={1: {"binary": {"local": False}}}) as cluster:
+        near, far = cluster.nodes
+
+        def blocks(node):
+            return json.loads(node.get("/api/v1/kv-cache/stats")[1])["cache"]["blocks"]
+
+        writer = connect(far, transport="tcp").namespace("prefetch")
+        while not blocks(far):
+            writer.store(keys := chain(100), [bytes(256 * KIB)] * 100)
+        cache, before = connect(near).namespace("prefetch"), blocks(near)
+        assert cache.match(keys, prefetch=True).blocks == 100
+        wait_until(lambda: blocks(near) == before + 100, "the prefetch")
+
+
+def test_lookups_are_counted_for_a_bounded_number_of_models(binary, own_node, connect):
+    client, keys = connect(own_node), chain(1000)
+    cache = client.namespace('org/"model"\n', tokens=16)
+    cache.store(keys[:3], [b"x"] * 3)
+    assert cache.lookup(keys) == cache.match(keys).blocks == 3
+    shown = lib.output(binary, "stats", "--url", clientlib.url(own_node))
+    assert shown.index("org/_model__: hit tokens") < shown.index("15 952") < shown.index("total requests")
+    for number in range(70):
+        client.namespace(str(number), tokens=1).lookup(keys[:1])
+    families = text_string_to_metric_families(own_node.get("/metrics", "admin")[1].decode())
+    (samples,) = (family.samples for family in families if family.name == "ultrakv_engine_tokens")
+    counts = {(sample.labels["model"], sample.labels["result"]): sample.value for sample in samples}
+    assert (counts["org/_model__", "hit"], counts["(other)", "miss"], len(counts)) == (48, 7, 2 * 65)
