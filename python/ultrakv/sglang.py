@@ -2,30 +2,47 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 import logging
 import threading
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, PoolName, PoolTransferResult
 from sglang.version import __version__ as sglang_version
 
+from ._checkpoint import digest_of
 from ._options import EngineOptions
+from ._sglang_weights import ServerWeights
+from .client import Namespace
 from .errors import RequestError, UltraKVError
+from .keys import Match
 
 logger = logging.getLogger("ultrakv")
 
 # Each of SGLang's I/O threads copies pages through this much shared memory, or one page.
 _STAGING_BYTES = 64 << 20
+_HITS_MAX = 256
 # The keys of the extra configuration that are SGLang's own.
 _SGLANG_KEYS = ("backend_name", "module_path", "class_name", "interface_v1", "hicache_storage_pass_prefix_keys")
 
 
+class _Pool:
+    """A host pool, and the attachment that its pages are stored as. Those of the K/V pool are the blocks themselves."""
+
+    def __init__(self, host: Any) -> None:
+        page = host.get_dummy_flat_data_page()
+        if not page.nbytes:
+            raise RequestError("model_unsupported", f"UltraKVStorage does not support a {type(host).__name__}, whose pages are empty")
+        self.host, self.dtype, self.page_bytes = host, page.dtype, page.nbytes
+        formats = [getattr(host, name, None) for name in ("storage_format_tag", "layout", "dtype", "conv_dtype", "temporal_dtype")]
+        self.facts = [type(host).__name__, formats, host.page_size, page.nbytes]
+        self.attachment: str | None = None
+
+
 class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
-    """Stores each page of the host pool as a block. A failure of the cache is a miss.
+    """Stores each page of the host pool as a block, and those of further pools as its attachments. A failure of the cache is a miss.
 
     With ``interface_v1`` and ``hicache_storage_pass_prefix_keys``, pages form chains, and a batch is one request.
     Otherwise each page is a chain of its own, which is correct because SGLang's keys cover their prefixes.
@@ -42,46 +59,81 @@ class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._has_chains = bool(extra.get("interface_v1"))
         self._client = self._options.client()
         self._local = threading.local()
+        self._weights = ServerWeights(str(storage_config.model_name), self._options.revision)
+        self._pools: dict[Any, _Pool] = {}
+        # The positions of the keys of recent hits. Some of SGLang's modes pass no prefix to the reads that follow, or a short one.
+        self._hits: deque[dict[str, int]] = deque(maxlen=_HITS_MAX)
+        # Copies of attachments that wait for their blocks: the arguments of `_transfer`. Only SGLang's backup thread uses them.
+        self._deferred: list[tuple[list[str], list[str] | None, list[Any], str | None]] = []
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         super().register_mem_pool_host(mem_pool_host)
-        pool, config = mem_pool_host, self._config
-        page = pool.get_dummy_flat_data_page()
-        self._dtype, self._page_bytes = page.dtype, page.nbytes
+        self._pools[PoolName.KV] = _Pool(mem_pool_host)
+
+    def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
+        super().register_mem_host_pool_v2(host_pool, host_pool_name)
+        if host_pool_name != PoolName.KV:
+            pool = self._pools[host_pool_name] = _Pool(host_pool)
+            # Beside an MLA cache that all ranks share, other pools are still divided. SGLang lets every rank write only its states.
+            if self._config.is_mla_model and self._config.tp_size > 1 and "MHA" in type(host_pool).__name__:
+                raise RequestError("model_unsupported", "UltraKVStorage does not support a draft without MLA beside tensor-parallel MLA")
+            is_divided = host_pool_name == PoolName.MAMBA
+            pool.attachment = digest_of([host_pool_name, pool.facts, is_divided and (self._config.tp_rank, self._config.tp_size)])[:32]
+
+    def _cache(self) -> Namespace | None:
+        if (weights := self._weights.digest()) is None:
+            return None
+        config = self._config
         facts = [
             sglang_version,
-            config.model_name,
-            self._options.revision,
-            (type(pool).__name__, pool.storage_format_tag, pool.layout, pool.dtype, pool.page_size, page.nbytes),
+            weights,
+            self._pools[PoolName.KV].facts,
             # All tensor-parallel ranks of an MLA model have the same pages.
             config.is_mla_model or (config.tp_rank, config.tp_size),
             (config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size, config.dcp_rank, config.dcp_size),
         ]
-        digest = hashlib.sha256(json.dumps(facts, default=str).encode()).hexdigest()
-        name = f"sglang/{str(config.model_name)[-128:]}/{digest}"
-        self._cache = self._client.namespace(name, salt=self._options.salt, tokens=pool.page_size)
+        return self._client.namespace(f"sglang/{digest_of(facts)}", salt=self._options.salt, tokens=self.mem_pool_host.page_size)
 
     def close(self) -> None:
         self._client.close()
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
-        count = 0
-        for chain, start in self._chains(keys, self._prefix(extra_info)):
-            try:
-                found = max(0, self._cache.lookup(chain, timeout=self._options.lookup_timeout) - start)
-            except UltraKVError as error:
-                logger.warning("UltraKV lookup failed: %s", error)
-                found = 0
-            count += found
-            if found < len(chain) - start:
-                break
-        return count
+        return self._match(keys, extra_info, []).blocks
+
+    def batch_exists_v2(self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None) -> Any:
+        transfers = {str(self._pools[transfer.name].attachment): transfer for transfer in pool_transfers or ()}
+        found = self._match(keys, extra_info, list(transfers))
+        usable, longest = set(range(1, found.blocks + 1)), {PoolName.KV: found.blocks}
+        for name, transfer in transfers.items():
+            needed = max(1, len(transfer.keys or ())) if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else len(keys)
+            ends = [end for end in range(1, found.blocks + 1) if found.attached[name].find(0, max(0, end - needed), end) < 0]
+            usable.intersection_update(ends)
+            longest[transfer.name] = max(ends, default=0)
+        return PoolTransferResult(max(usable, default=0), {name: pages for name, pages in longest.items() if pages}, sorted(usable))
+
+    def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
+        return {it.name: self._copy_pages(it.name, it.keys or [], it.host_indices, extra_info, is_load=True) for it in transfers}
+
+    def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
+        """SGLang calls this before it writes the K/V pages, but a full cache declines an attachment whose block it lacks."""
+        results = {}
+        for transfer in transfers:
+            keys, pool, indices = transfer.keys or [], self._pools[transfer.name], transfer.host_indices
+            if indices is None or not self._config.is_storage_writer or self._match(keys, extra_info, [], counts=False).blocks == len(keys):
+                results[transfer.name] = self._copy_pages(transfer.name, keys, indices, extra_info, is_load=False)
+                continue
+            pages = [pool.host.get_data_page(index, flat=True).clone() for index in indices[:: pool.host.page_size].tolist()]
+            # Those of an earlier backup are left over from a failure.
+            self._deferred = [other for other in self._deferred if other[0][-1] == keys[-1] and other[3] != pool.attachment]
+            self._deferred.append((keys, self._prefix(extra_info), pages, pool.attachment))
+            results[transfer.name] = [True] * len(keys)
+        return results
 
     def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
-        return self._copy_pages(keys, host_indices, extra_info, is_load=True)
+        return self._copy_pages(PoolName.KV, keys, host_indices, extra_info, is_load=True)
 
     def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
-        return self._copy_pages(keys, host_indices, extra_info, is_load=False)
+        return self._copy_pages(PoolName.KV, keys, host_indices, extra_info, is_load=False)
 
     def batch_get(self, keys: list[str], target_locations: Any = None, target_sizes: Any = None) -> list[Any]:
         pages = target_locations or [self.mem_pool_host.get_dummy_flat_data_page() for _ in keys]
@@ -103,38 +155,68 @@ class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
     def _prefix(self, extra_info: Any) -> list[str] | None:
         return extra_info.prefix_keys if self._has_chains and extra_info else None
 
-    @staticmethod
-    def _chains(keys: list[str], prefix: list[str] | None) -> Iterator[tuple[list[bytes], int]]:
-        """The chains that cover `keys`, each with the position at which they begin in it."""
-        if prefix is None:
-            return (([key.encode()], 0) for key in keys)
-        return iter([([key.encode() for key in prefix + keys], len(prefix))])
+    def _request(self, request: Callable[[Namespace, list[bytes], int, int], int], keys: list[str], prefix: list[str] | None) -> int:
+        """Calls ``request(cache, chain, start, done)`` for each chain that covers `keys`, up to a miss. Returns the pages done."""
+        chains, done = [[key] for key in keys] if prefix is None else [prefix + keys], 0
+        try:
+            if (cache := self._cache()) is None:
+                return 0
+            for number, chain in enumerate(chains, 1):
+                done += request(cache, [key.encode() for key in chain], len(prefix or ()), done)
+                if done < number:
+                    break
+        except UltraKVError as error:
+            logger.warning("A request to UltraKV failed: %s", error)
+        return done
 
-    def _transfer(self, keys: list[str], prefix: list[str] | None, pages: Sequence[Any], *, is_load: bool) -> int:
+    def _match(self, keys: list[str], extra_info: Any, attachments: list[str], *, counts: bool = True) -> Match:
+        config, prefix, attached = self._config, self._prefix(extra_info), dict.fromkeys(attachments, b"")
+        count_as = str(config.model_name) if counts and config.tp_rank == config.pp_rank == 0 else None
+
+        def match(cache: Namespace, chain: list[bytes], start: int, _done: int) -> int:
+            found = cache.match(chain, attachments, count_as=count_as, timeout=self._options.lookup_timeout)
+            for name, flags in found.attached.items():
+                attached[name] += flags[start:]
+            return max(0, found.blocks - start)
+
+        # A lookup has `None` both for an empty prefix and for an unknown one. The first page is the same block in either case.
+        pages = self._request(match, keys, (prefix or []) if self._has_chains else None)
+        if self._has_chains and prefix is None and pages == 1:
+            count_as = None
+            pages += self._request(match, keys[1:], None)
+        elif self._has_chains and counts and pages:
+            self._hits.append({key: at for at, key in enumerate((prefix or []) + keys[:pages])})
+        return Match(pages, attached)
+
+    def _transfer(
+        self, keys: list[str], prefix: list[str] | None, pages: Sequence[Any], attachment: str | None = None, *, is_load: bool
+    ) -> int:
         """Loads or stores pages up to the first failure, and returns how many."""
-        request, count = self._cache.load if is_load else self._cache.store, 0
-        for chain, start in self._chains(keys, prefix):
-            wanted = len(chain) - start
-            try:
-                done = request(chain, pages[count : count + wanted], start)
-            except UltraKVError as error:
-                logger.warning("UltraKV %s failed: %s", "load" if is_load else "store", error)
-                done = 0
-            count += done
-            if done < wanted:
-                break
-        return count
 
-    def _staging(self) -> Any:
+        def transfer(cache: Namespace, chain: list[bytes], start: int, done: int) -> int:
+            cache, buffers = cache.attachment(attachment) if attachment else cache, pages[done : done + len(chain) - start]
+            return cache.load(chain, buffers, start) if is_load else cache.store(chain, buffers, start)
+
+        if is_load and keys and (hit := next((hit for hit in self._hits.copy() if keys[0] in hit and keys[-1] in hit), None)):
+            prefix = list(hit)[: hit[keys[0]]]
+        done = self._request(transfer, keys, prefix)
+        while not is_load and not attachment and self._deferred and self._deferred[-1][0][-1] in keys[:done]:
+            self._transfer(*self._deferred.pop(), is_load=False)
+        return done
+
+    def _staging(self, pool: _Pool) -> Any:
         """This thread's shared memory, as one row for each page."""
-        if not hasattr(self._local, "pages") or not self._client.is_shared(self._local.pages):
-            count = max(1, _STAGING_BYTES // self._page_bytes)
-            memory = self._client.buffer(count * self._page_bytes)
-            self._local.pages = torch.frombuffer(memory, dtype=self._dtype).view(count, -1)
-        return self._local.pages
+        memory = getattr(self._local, "memory", b"")
+        if len(memory) < pool.page_bytes or not self._client.is_shared(memory):
+            memory = self._local.memory = self._client.buffer(max(_STAGING_BYTES, pool.page_bytes))
+        count = len(memory) // pool.page_bytes
+        return torch.frombuffer(memory[: count * pool.page_bytes], dtype=pool.dtype).view(count, -1)
 
-    def _copy_pages(self, keys: list[str], host_indices: Any, extra_info: Any, *, is_load: bool) -> list[bool]:
-        pool, prefix, staging, count = self.mem_pool_host, self._prefix(extra_info), self._staging(), 0
+    def _copy_pages(self, name: Any, keys: list[str], host_indices: Any, extra_info: Any, *, is_load: bool) -> list[bool]:
+        pool, attachment = self._pools[name].host, self._pools[name].attachment
+        if host_indices is None or len(host_indices) < len(keys) * pool.page_size:
+            return [False] * len(keys)
+        prefix, staging, count = self._prefix(extra_info), self._staging(self._pools[name]), 0
         indices = host_indices[:: pool.page_size].tolist()
         for first in range(0, len(keys), len(staging)):
             part = keys[first : first + len(staging)]
@@ -143,7 +225,7 @@ class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
                 for page, index in zip(pages, indices[first:], strict=False):
                     source = pool.get_data_page(index, flat=False)
                     page.view(source.shape).copy_(source)
-            done = self._transfer(part, None if prefix is None else prefix + keys[:first], pages, is_load=is_load)
+            done = self._transfer(part, None if prefix is None else prefix + keys[:first], pages, attachment, is_load=is_load)
             if is_load:
                 for page, index in zip(pages[:done], indices[first:], strict=False):
                     pool.set_from_flat_data_page(index, page)

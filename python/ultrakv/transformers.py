@@ -5,6 +5,9 @@ from __future__ import annotations
 import hashlib
 import logging
 import struct
+import threading
+import weakref
+from time import monotonic
 from typing import Any
 
 import torch  # type: ignore[import-not-found, unused-ignore]
@@ -13,12 +16,66 @@ from transformers import (  # type: ignore[import-not-found, unused-ignore]
     DynamicLayer,
 )
 
-from .client import Client
+from ._checkpoint import WAIT_SECONDS, digest_of, without_origin
+from ._hooks import tensor_digest
+from .client import Client, Namespace
 from .errors import RequestError, UnavailableError
 from .keys import Keys
 from .layout import Layout
 
 logger = logging.getLogger("ultrakv")
+
+
+def _adapters(model: Any) -> list[Any]:
+    """What selects and scales PEFT's adapters, which no tensor shows."""
+    names = ("_active_adapter", "_disable_adapters", "merged_adapters", "scaling")
+    return [[getattr(module, name, None) for name in names] for module in model.modules() if hasattr(module, "base_layer")]
+
+
+def _state(model: Any) -> str:
+    """A digest that is quick to compute, and changes with the weights."""
+    tensors = [tensor for tensor in model.state_dict().values() if not tensor.is_meta]
+    versions = [(tensor.data_ptr(), tensor.is_inference() or tensor._version) for tensor in tensors]
+    plain = (tensor for tensor in tensors if type(tensor) is torch.Tensor)
+    return digest_of([versions, tensor_digest(plain, is_sampled=True), _adapters(model)])
+
+
+class _Weights(threading.Thread):
+    """Hashes every tensor of a model in one state."""
+
+    def __init__(self, model: Any, state: str) -> None:
+        super().__init__(name="ultrakv-weights", daemon=True)
+        self._model, self.state, self.wait_until = model, state, monotonic() + WAIT_SECONDS
+        self.digest: str | None = None
+        self.has_changed = False
+        self.start()
+
+    def run(self) -> None:
+        model, tensors = self._model, self._model.state_dict()
+        try:
+            shapes = [(name, tensor.dtype, tensor.shape) for name, tensor in tensors.items()]
+            facts = [without_origin(model.config.to_json_string()), _adapters(model), shapes, tensor_digest(tensors.values())]
+        except (RuntimeError, TypeError) as error:
+            logger.warning("nothing is cached, because the weights cannot be read: %s", error)
+            return
+        self.has_changed = _state(model) != self.state
+        self.digest = None if self.has_changed else digest_of(facts)
+
+
+class _Restored(DynamicCache):  # type: ignore[misc]
+    """Knows the state of the weights that it was restored for, or `None` if the model went on with others."""
+
+    weights: str | None = None
+    model: weakref.ref[Any] | None = None
+
+    def update(self, *arguments: Any, **options: Any) -> Any:
+        if (model := self.model and self.model()) is not None and _state(model) != self.weights:
+            self.weights = None
+        self.model = None
+        return super().update(*arguments, **options)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"model": None}
 
 
 class PrefixCache:
@@ -29,7 +86,7 @@ class PrefixCache:
     Args:
         client: The cluster's client.
         model: The loaded model.
-        name: Identifies the weights and adapters, such as ``org/model@revision``.
+        name: Names the model in statistics. Models share blocks if their names, weights and adapters are equal.
         block_tokens: Tokens in a block. Only whole blocks are cached.
         salt: Separates users of one service.
     """
@@ -52,32 +109,49 @@ class PrefixCache:
             head_size=getattr(config, "head_dim", None) or config.hidden_size // heads,
             tokens=block_tokens,
         )
-        self._cache = client.namespace(f"transformers/{name}", self.layout, salt)
+        self._client, self._name, self._salt = client, name, salt
+        self._weights = _Weights(model, _state(model))
+        # What computed a cache that `restore` did not create is known only until the weights first change.
+        self._only_state: str | None = self._weights.state
+
+    def _cache(self, *, may_block: bool) -> Namespace | None:
+        """The blocks of the present weights, if those are known."""
+        if (state := _state(self._model)) != self._weights.state or self._weights.has_changed:
+            self._weights, self._only_state = _Weights(self._model, state), None
+        self._weights.join(None if may_block else max(0, self._weights.wait_until - monotonic()))
+        if self._weights.digest is None:
+            return None
+        return self._client.namespace(f"transformers/{digest_of([self._name, self._weights.digest])}", self.layout, self._salt)
 
     def restore(self, input_ids: Any) -> Any:
         """A `DynamicCache` with the longest cached prefix; empty after a miss.
 
         At least the last token is left for the model to compute.
         """
-        past = DynamicCache(config=self._model.config)
+        past = _Restored(config=self._model.config)
         keys = self._keys(_tokens(input_ids)[:-1])
-        blocks = self._empty_blocks(self._cache.lookup(keys))
-        count = self._cache.load(keys, blocks)
-        if count:
+        cache = self._cache(may_block=False)
+        blocks = self._empty_blocks(_cached(cache, keys, self._name) if cache else 0)
+        if cache and (count := cache.load(keys, blocks)):
             # [blocks, layers, 2, heads, tokens, size] to [layers, 2, heads, all, size]
             states = blocks[:count].to(self._model.device).movedim(0, 3).flatten(3, 4)
             for layer, (key, value) in enumerate(states):
                 past.update(key[None], value[None], layer)
+        past.weights, past.model = self._weights.state, weakref.ref(self._model)
         return past
 
     def save(self, input_ids: Any, past: Any) -> int:
         """Stores the whole blocks of `past`, which was computed over `input_ids`.
 
-        Returns how many tokens are cached now; 0 if the cache is unavailable.
+        Returns how many tokens are cached now; 0 if the cache is unavailable, or the weights have changed since `restore`.
         """
         layout = self.layout
         keys = self._keys(_tokens(input_ids)[: past.get_seq_length()])
-        start = self._cache.lookup(keys)
+        computed_with, cache = past.weights if isinstance(past, _Restored) else self._only_state, self._cache(may_block=True)
+        if cache is None or computed_with != self._weights.state:
+            logger.warning("the prefix was not saved: the weights that computed it are not known")
+            return 0
+        start = _cached(cache, keys, None)
         if start == len(keys):
             return start * layout.tokens
         states = [(layer.keys, layer.values) for layer in past.layers]
@@ -92,7 +166,7 @@ class PrefixCache:
                 cut = state.detach()[0, :, span].unflatten(1, (-1, layout.tokens))
                 blocks[:, layer, side] = cut.transpose(0, 1)
         try:
-            return (start + self._cache.store(keys, blocks, start)) * layout.tokens
+            return (start + cache.store(keys, blocks, start)) * layout.tokens
         except UnavailableError as error:
             logger.warning("the prefix was not saved: %s", error)
             return 0
@@ -106,6 +180,13 @@ class PrefixCache:
         layout = self.layout
         shape = (count, layout.layers, 2, layout.heads, layout.tokens, layout.head_size)
         return torch.empty(shape, dtype=self._model.dtype, device="cpu")
+
+
+def _cached(cache: Namespace, keys: Keys, count_as: str | None) -> int:
+    try:
+        return cache.match(keys, count_as=count_as).blocks
+    except UnavailableError:
+        return 0
 
 
 def _tokens(input_ids: Any) -> list[int]:

@@ -1,16 +1,16 @@
-"""The vLLM connector's worker on GPU pages. Driver calls stand in for torch's streams and copies."""
+"""The vLLM connector's copies of GPU pages. Driver calls stand in for torch's streams and copies."""
 
 import contextlib
+from time import monotonic
 from types import SimpleNamespace as Object
 
 import fake_vllm  # noqa: F401 (it provides the modules that the connector imports)
 import gpulib
 import pytest
-from clientlib import chain, wait_until
+from clientlib import chain
 from gpulib import Memory
-from ultrakv.vllm._messages import Step, Transfer
+from ultrakv.vllm._copier import Copier, Job
 from ultrakv.vllm._pages import CudaPages
-from ultrakv.vllm._worker import Worker
 
 FALLBACK = "through pinned host memory"
 
@@ -62,28 +62,29 @@ class Pages(CudaPages):
 
 
 @contextlib.contextmanager
-def engine(client, **options):
+def engine(client, use_ipc=True):
     pages = Pages()
-    with contextlib.closing(Worker(client, client.namespace("connector"), pages, 120, is_writer=True, **options)) as worker:
-        yield worker, pages
+    with contextlib.closing(Copier(client, [pages], 3, 120, use_ipc=use_ipc)) as copier:
+        yield copier, pages, client.namespace("connector")
 
 
-def hand_over(writer, reader):
+def hand_over(writer, reader, attachment=None):
     """One engine saves a chain, and the other loads it."""
-    (saver, source), (loader, target), keys = writer, reader, chain(3)
+    (saver, source, cache), (loader, target, _), keys = writer, reader, chain(3)
     source.pending.append(lambda: source.memory.fill(keys))
-    saver.start_saves(Step(saves={1: Transfer(keys, [0, 1, 2])}))
-    wait_until(saver.finished_saves, "the save")
-    loader.start_loads(Step(loads={"request": Transfer([*keys, b"missing"], [9, 7, 8], 1)}))
-    wait_until(loader.finished_loads, "the load")
-    assert loader.failed_pages() == {8}
+    if attachment:
+        cache.store(keys, [b"block"] * 3)
+        cache = cache.attachment(attachment)
+    assert saver.store(Job(keys, source.fence(), monotonic() + 120), cache, source, 0, [0, 1, 2]) == 3
+    assert sum(loader.load(Job([*keys, b"missing"], target.fence(), monotonic() + 120), cache, target, 1, [9, 7, 8])) == 2
     assert [target.memory.read(page) for page in (9, 7)] == source.memory.fill(keys)[1:]
 
 
 def test_engines_with_and_without_ipc_share_blocks(client, caplog):
     with engine(client) as direct, engine(client, use_ipc=False) as staged:
-        hand_over(direct, staged)
-        hand_over(staged, direct)
+        for attachment in (None, "window"):
+            hand_over(direct, staged, attachment)
+            hand_over(staged, direct, attachment)
         assert (direct[1].pinned, staged[1].pinned) == (0, 3)
     assert FALLBACK not in caplog.text
 

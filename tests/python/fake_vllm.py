@@ -3,6 +3,8 @@
 import json
 import pickle
 import sys
+import time
+from dataclasses import dataclass, field
 from types import ModuleType
 from types import SimpleNamespace as Object
 
@@ -25,20 +27,71 @@ class KVConnectorBase_V1:
         return self._metadata
 
 
-class FullAttentionSpec(Object):
-    non_causal = False
+class Spec(Object):
+    non_causal, prefix_cacheable, prefix_replay_tokens = False, True, 0
+    head_size, head_size_v, dtype = 4, 4, "float32"
+
+    def get_num_skipped_tokens(self, tokens):
+        """In vLLM, a method of the group's manager."""
+        return max(0, tokens - self.window + 1)
 
 
+class FullAttentionSpec(Spec):
+    pass
+
+
+class SlidingWindowSpec(Spec):
+    window = 8
+
+
+class MambaSpec(Spec):
+    window, mamba_cache_mode = 2, "align"
+
+
+@dataclass
+class Stats:
+    data: dict
+
+
+@dataclass
+class TransferResults:
+    finished_recving: set
+    failed_recving: set = field(default_factory=set)
+
+
+class Worker:
+    def __init__(self, config, connector, tensors):
+        self.vllm_config, self.model_runner = config, Object(reload_weights=lambda weights_iterator=None: None)
+        connector.register_kv_caches(tensors)
+
+    def get_model(self):
+        return Object(parameters=list)
+
+    get_draft_model = get_model
+
+
+CONNECTORS = "vllm.distributed.kv_transfer.kv_connector"
 MODULES = {
     "torch": {"cpu": Object(_is_amx_tile_supported=bool), "backends": Object(cpu=Object(get_cpu_capability=str))},
     "vllm": {"__version__": RECORDED["vllm"]},
     "vllm.distributed": {"get_tp_group": lambda: tensor_group, "get_pp_group": lambda: Object(rank_in_group=0, world_size=1)},
-    "vllm.distributed.kv_transfer.kv_connector.utils": {"get_current_attn_backends": lambda c: [Object(get_name=lambda: c.backend)]},
-    "vllm.distributed.kv_transfer.kv_connector.v1.base": {
+    "vllm.distributed.kv_events": dict.fromkeys(["MEDIUM_STORAGE", "BlockStored"]),
+    f"{CONNECTORS}.factory": {"KVConnectorFactory": Object(register_connector=lambda *_: None)},
+    f"{CONNECTORS}.utils": {"get_current_attn_backends": lambda c, _: [Object(get_name=lambda: c.backend)]},
+    f"{CONNECTORS}.v1.base": {
         "KVConnectorBase_V1": KVConnectorBase_V1,
-        **dict.fromkeys(["KVConnectorHandshakeMetadata", "KVConnectorMetadata", "KVConnectorWorkerMetadata"], object),
+        "KVConnectorTransferResults": TransferResults,
+        **dict.fromkeys(["SupportsHMA", "KVConnectorMetadata", "KVConnectorWorkerMetadata"], object),
     },
-    "vllm.v1.kv_cache_interface": {"FullAttentionSpec": FullAttentionSpec},
+    f"{CONNECTORS}.v1.metrics": {"KVConnectorPromMetrics": object, "KVConnectorStats": Stats},
+    "vllm.lora.utils": {"get_adapter_absolute_path": str},
+    "vllm.v1.core.kv_cache_utils": dict.fromkeys(["generate_block_hash_extra_keys", "maybe_convert_block_hash", "to_event_extra_keys"]),
+    "vllm.v1.kv_cache_interface": {
+        **{kind.__name__: kind for kind in (FullAttentionSpec, SlidingWindowSpec, MambaSpec)},
+        "ChunkedLocalAttentionSpec": SlidingWindowSpec,
+        "get_kv_cache_spec_kind": None,
+    },
+    "vllm.v1.worker.worker_base": {"WorkerBase": Worker},
 }
 for name, members in MODULES.items():
     sys.modules[name] = ModuleType(name)
@@ -48,9 +101,9 @@ for name, members in MODULES.items():
 class Memory:
     """One worker's K/V tensors, with the recorded shape and strides."""
 
-    def __init__(self, geometry):
+    def __init__(self, geometry, allocate=bytearray):
         self.geometry = geometry
-        self.bytes = np.zeros(geometry["storage_bytes"], np.uint8)
+        self.bytes = np.frombuffer(allocate(geometry["storage_bytes"]), np.uint8)
         self.tensors = {name: self.tensor(offset) for name, offset in geometry["offsets"].items()}
 
     def tensor(self, offset):
@@ -99,46 +152,77 @@ class Pool:
         return [block.block_id for block in self.blocks if block.ref_cnt]
 
 
-def config(url, geometry, options):
+def config(url, ranks, options):
     extra = {"url": url, "timeout": 120, "lookup_timeout": 120} | options
     return Object(
         backend="CPU_ATTN",
+        instance_id=str(time.time_ns()),
         kv_transfer_config=Object(kv_connector_extra_config=extra, kv_load_failure_policy="fail", is_kv_consumer=True, is_kv_producer=True),
         model_config=Object(
-            model="org/model",
-            revision=Object(resolved="1"),
-            hf_config=Object(to_json_string=str),
+            model=__file__,
+            model_weights="",
+            served_model_name="org/model",
+            revision=None,
+            hf_config=Object(to_json_string=lambda: "{}"),
             dtype="float32",
             quantization=None,
             multimodal_config=None,
         ),
-        cache_config=Object(block_size=geometry["block_tokens"], cache_dtype="auto", kv_cache_layout="LBHNC"),
-        parallel_config=Object(decode_context_parallel_size=1, prefill_context_parallel_size=1),
-        load_config=Object(load_format="auto"),
+        cache_config=Object(cache_dtype="auto", kv_cache_layout="LBHNC", enable_prefix_caching=True),
+        parallel_config=Object(decode_context_parallel_size=1, prefill_context_parallel_size=1, world_size=ranks),
+        load_config=Object(load_format="auto", download_dir=None),
         speculative_config=None,
     )
 
 
 class Engine:
-    """A scheduler's connector and those of its workers, started in vLLM's order."""
+    """A scheduler's connector and those of its workers, started in vLLM's order. There is a cache group for each of `specs`."""
 
-    def __init__(self, url, geometry, ranks=1, replicas=1, change=None, spec=FullAttentionSpec, **options):
+    def __init__(self, url, geometry, ranks=1, replicas=1, change=None, specs=(FullAttentionSpec,), allocate=bytearray, **options):
         from ultrakv.vllm import UltraKVConnector
 
-        self.config = config(url, geometry, options)
+        self.config, self.block_tokens, self.pool = config(url, ranks, options), geometry["block_tokens"], Pool(geometry["pages"])
         if change:
             change(self.config)
-        group = Object(layer_names=list(geometry["offsets"]), kv_cache_spec=spec(page_size_bytes=geometry["page_bytes"]))
-        cache_config = Object(kv_cache_groups=[group], num_blocks=geometry["pages"], kv_tp_replicas=replicas)
-        self.block_tokens, self.pool = geometry["block_tokens"], Pool(geometry["pages"])
-        self.memories = [Memory(geometry) for _ in range(ranks)]
-        self.workers = [UltraKVConnector(self.config, "worker", cache_config) for _ in range(ranks)]
+        specs = [spec(page_size_bytes=geometry["page_bytes"], block_size=self.block_tokens) for spec in specs]
+        group = {"layer_names": list(geometry["offsets"]), "host_resident": False, "enable_kv_transfer": True}
+        cache_config = Object(
+            kv_cache_groups=[Object(kv_cache_spec=spec, **group) for spec in specs],
+            num_blocks=geometry["pages"],
+            kv_tp_replicas=replicas,
+            hash_block_size=self.block_tokens,
+            prefix_cache_retention_interval=0,
+        )
+        self.memories = [Memory(geometry, allocate) for _ in range(ranks)]
+        self.workers, self.runners = [UltraKVConnector(self.config, "worker", cache_config) for _ in range(ranks)], []
         for rank, worker in enumerate(self.workers):
             tensor_group.rank_in_group, tensor_group.world_size = rank, ranks
-            worker.register_kv_caches(self.memories[rank].tensors)
+            self.runners.append(Worker(self.config, worker, self.memories[rank].tensors).model_runner)
+        self.manager = Object(
+            block_pool=self.pool,
+            coordinator=Object(single_type_managers=specs),
+            kv_cache_config=cache_config,
+            enable_kv_cache_events=False,
+            reset_prefix_cache=lambda: not self.pool.held(),
+        )
         self.scheduler = UltraKVConnector(self.config, "scheduler", cache_config)
-        self.scheduler.bind_gpu_block_pool(self.pool)
-        self.scheduler.set_xfer_handshake_metadata_pp_aware({(0, rank): w.get_handshake_metadata() for rank, w in enumerate(self.workers)})
+        self.scheduler.bind_kv_cache_manager(self.manager)
+
+    def step(self, scheduled=None, call=vllm_calls.settled, **options):
+        """Runs a step, and returns the pages and the requests that failed to load."""
+        metadata = self.scheduler.build_connector_meta(scheduler_output(scheduled or {}, **options))
+        failed, finished, report = set(), set(), None
+        for worker in self.workers:
+            worker.bind_connector_metadata(metadata)
+            worker.start_load_kv(None)
+            worker.wait_for_save()
+            results = call(worker, "get_transfer_results", set())
+            finished |= results.finished_recving
+            failed |= worker.get_block_ids_with_load_errors() | results.failed_recving
+            own = worker.build_connector_worker_meta()
+            report = report.aggregate(own) if report else own
+        self.scheduler.update_connector_output(Object(kv_connector_worker_meta=report, finished_recving=finished))
+        return failed
 
     def __enter__(self):
         return self
@@ -148,13 +232,23 @@ class Engine:
             connector.shutdown()
 
 
-def blocks(pages):
-    return Object(get_block_ids=lambda: (pages,))
+def request(name, keys, tokens=0, **fields):
+    counts = {"num_tokens": tokens, "num_prompt_tokens": tokens, "num_computed_tokens": 0, "num_preemptions": 0, "max_tokens": 16}
+    unset = dict.fromkeys(["skip_reading_prefix_cache", "mm_features", "lora_request", "kv_transfer_params"])
+    return Object(request_id=name, block_hashes=keys, shared_prefix_boundary=0, **counts | unset | fields)
 
 
-def scheduler_output(scheduled):
-    """`scheduled` maps request ids to their scheduled tokens and their pages."""
+def blocks(*tables):
+    return Object(get_block_ids=lambda: tables)
+
+
+def scheduler_output(scheduled, new_pages=(), states=None, has_sync_kv_loads=False):
+    """`scheduled` maps request ids to their scheduled tokens and the pages of each group."""
+    new_pages = dict(new_pages)
     return Object(
-        num_scheduled_tokens={name: tokens for name, (tokens, _) in scheduled.items()},
-        kv_connector_block_state=Object(get_block_ids=lambda name: (scheduled[name][1],)),
+        num_scheduled_tokens={name: tokens for name, (tokens, *_) in scheduled.items()},
+        scheduled_cached_reqs=Object(req_ids=list(new_pages), new_block_ids=list(new_pages.values()), resumed_req_ids=()),
+        kv_connector_block_state=Object(get_block_ids=lambda name: scheduled[name][1:], boundary_state_offloads=states or {}),
+        has_sync_kv_loads=has_sync_kv_loads,
+        kv_cache_block_copies=None,
     )

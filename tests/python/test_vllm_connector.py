@@ -1,16 +1,18 @@
 """The vLLM connector without vLLM: a recorded call sequence, and cases that need several ranks or a faulty node."""
 
 import contextlib
+import math
 from types import SimpleNamespace as Object
 
 import clientlib
 import fake_vllm
 import pytest
 from clientlib import chain
-from fake_vllm import Engine
+from fake_vllm import Engine, FullAttentionSpec, MambaSpec, SlidingWindowSpec
 from ultrakv import RequestError
 from ultrakv._connection import Connection
-from ultrakv.vllm import _worker
+from ultrakv.vllm import _copier
+from ultrakv.vllm._pages import Pages
 from vllm_calls import plain, settled
 
 # Three layers of 16 pages with 256 bytes each: layer after layer, and with a page's layers together.
@@ -22,11 +24,11 @@ UNEVEN = BY_LAYER | {"offsets": {"a": 0, "b": 4096, "c": 9000}, "storage_bytes":
 
 def test_the_recorded_calls_get_the_same_results_and_the_right_pages(binary, monkeypatch):
     geometry = fake_vllm.RECORDED
-    monkeypatch.setattr(_worker, "_CHUNK_BYTES", 1)
+    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 1)
     requests, seen = {}, set()
 
     def request(name, changes):
-        known = requests.setdefault(name, Object(request_id=name, block_hashes=[]))
+        known = requests.setdefault(name, fake_vllm.request(name, []))
         known.block_hashes += map(bytes.fromhex, changes.get("new_hashes", []))
         vars(known).update(changes)
         return known
@@ -56,18 +58,24 @@ def test_the_recorded_calls_get_the_same_results_and_the_right_pages(binary, mon
                     clientlib.kill(node)
                     node = stack.enter_context(clientlib.start_node(binary, http=node.http))
                     continue
+                case "reset_prefix_cache":
+                    assert engine.manager.reset_prefix_cache()
+                    continue
+                case "on_new_request":
+                    arguments = [request(*recorded[0])]
                 case "get_num_new_matched_tokens":
                     arguments = [request(*recorded[0]), recorded[1]]
                     seen.add("load beside the prefix cache" if recorded[1] and expected[0] else "")
                 case "update_state_after_alloc":
                     arguments = [request(*recorded[0]), fake_vllm.blocks(recorded[1]), recorded[2]]
-                case "request_finished":
+                case "request_finished_all_groups":
                     arguments = [request(*recorded[0]), recorded[1]]
                 case "build_connector_meta":
-                    scheduled = {request(*changes).request_id: (tokens, pages) for changes, tokens, pages in recorded}
-                    arguments = [fake_vllm.scheduler_output(scheduled)]
+                    scheduled = {request(*changes).request_id: (tokens, pages) for changes, tokens, pages in recorded[0]}
+                    arguments = [fake_vllm.scheduler_output(scheduled, recorded[1])]
                 case "update_connector_output":
-                    arguments = [Object(kv_connector_worker_meta=results.pop("build_connector_worker_meta"))]
+                    report = results.pop("build_connector_worker_meta")
+                    arguments = [Object(kv_connector_worker_meta=report, finished_recving=recorded[0])]
                 case "bind_connector_metadata":
                     forward(scheduled)
                     connector, arguments = worker, [results.pop("build_connector_meta")]
@@ -81,39 +89,31 @@ def test_the_recorded_calls_get_the_same_results_and_the_right_pages(binary, mon
     assert seen >= {"concurrency", "preemption", "chunked prefill", "load beside the prefix cache", "failed load"}
 
 
-def new_request(keys, extra_tokens=1, media=()):
-    tokens = 4 * len(keys) + extra_tokens
-    counts = {"num_tokens": tokens, "num_prompt_tokens": tokens, "num_computed_tokens": 0, "num_preemptions": 0}
-    return Object(request_id=chain(1)[0].hex(), block_hashes=keys, skip_reading_prefix_cache=False, mm_features=media, **counts)
+def new_request(keys, extra_tokens=1, **fields):
+    return fake_vllm.request(chain(1)[0].hex(), keys, 4 * len(keys) + extra_tokens, **fields)
 
 
-def step(engine, scheduled=None, call=settled):
-    """Runs a step, and returns the pages that failed to load."""
-    metadata, failed, finished = engine.scheduler.build_connector_meta(fake_vllm.scheduler_output(scheduled or {})), set(), None
-    for worker in engine.workers:
-        worker.bind_connector_metadata(metadata)
-        worker.start_load_kv(None)
-        worker.wait_for_save()
-        call(worker, "get_finished", set())
-        failed |= worker.get_block_ids_with_load_errors()
-        if report := worker.build_connector_worker_meta():
-            finished = finished.aggregate(report) if finished else report
-    engine.scheduler.update_connector_output(Object(kv_connector_worker_meta=finished))
-    return failed
+def unsettled(connector, method, *arguments):
+    return getattr(connector, method)(*arguments)
 
 
-def compute(engine, keys, replicas=1, first_page=0, media=(), **options):
-    request, pages = new_request(keys, media=media), list(range(first_page, first_page + len(keys) + 1))
+def compute(engine, keys, replicas=1, first_page=1, call=settled, local=0, **fields):
+    """`local` blocks come from vLLM's own prefix cache."""
+    request, pages = new_request(keys, skip_reading_prefix_cache=True, **fields), list(range(first_page, first_page + len(keys) + 1))
+    assert matched(engine, request, 4 * local) == 0
     engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(pages), 0)
     for rank, memory in enumerate(engine.memories):
         for page, key in zip(pages, keys, strict=False):
             memory.write(page, key + bytes([rank // replicas]))
-    step(engine, {request.request_id: (request.num_tokens, pages)}, **options)
+    engine.step({request.request_id: (request.num_tokens, pages)}, call)
     assert engine.scheduler.request_finished(request, pages) == (False, None)
 
 
-def matched(engine, request):
-    return settled(engine.scheduler, "get_num_new_matched_tokens", request, 0)[0]
+def matched(engine, request, local_tokens=0):
+    """The first request waits a step for the workers' names."""
+    if settled(engine.scheduler, "get_num_new_matched_tokens", request, local_tokens)[0] is None:
+        engine.step()
+    return settled(engine.scheduler, "get_num_new_matched_tokens", request, local_tokens)[0]
 
 
 def load(engine, keys, pages, before=lambda: None):
@@ -121,15 +121,15 @@ def load(engine, keys, pages, before=lambda: None):
     assert matched(engine, request) == 4 * len(keys)
     engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(pages), 4 * len(keys))
     before()
-    return request, step(engine)
+    return request, engine.step()
 
 
 @pytest.mark.parametrize("geometry", [BY_LAYER, BY_PAGE, UNEVEN])
 @pytest.mark.parametrize(("ranks", "replicas"), [(2, 1), (4, 2), (4, 4)])
 def test_each_shard_is_stored_once_and_loaded_by_its_ranks(node, monkeypatch, geometry, ranks, replicas):
-    keys, pages, saves, save = chain(7), [15, 3, 9, 1, 8, 0, 12], [], _worker.Worker._save_chunks
-    monkeypatch.setattr(_worker, "_CHUNK_BYTES", 2 * 768)
-    monkeypatch.setattr(_worker.Worker, "_save_chunks", lambda *arguments: saves.append(save(*arguments)))
+    keys, pages, saves, save = chain(7), [15, 3, 9, 1, 8, 0, 12], [], _copier.Copier.store
+    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 2 * 768)
+    monkeypatch.setattr(_copier.Copier, "store", lambda *arguments: saves.append(1) or save(*arguments))
     with Engine(clientlib.url(node), geometry, ranks, replicas) as engine:
         compute(engine, keys, replicas)
         assert len(saves) == ranks // replicas and not engine.pool.held()
@@ -142,7 +142,7 @@ def test_each_shard_is_stored_once_and_loaded_by_its_ranks(node, monkeypatch, ge
 
 def test_a_transfer_of_many_chunks_locates_once_and_sends_each_key_once(node, monkeypatch):
     keys, located, locate = chain(12), [], Connection.locate
-    monkeypatch.setattr(_worker, "_CHUNK_BYTES", 1)
+    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 1)
     monkeypatch.setattr(Connection, "locate", lambda *arguments: located.append(1) or locate(*arguments))
     with Engine(clientlib.url(node), BY_LAYER) as engine:
         before = clientlib.metric(node, "ultrakv_binary_keys_total")
@@ -155,17 +155,17 @@ def test_a_transfer_of_many_chunks_locates_once_and_sends_each_key_once(node, mo
 @pytest.mark.parametrize(
     ("section", "field", "value"),
     [
-        ("model_config", "model", "org/other"),
-        ("model_config", "revision", Object(resolved="2")),
+        ("model_config", "model", __file__),
+        ("load_config", "load_format", "dummy"),
         ("model_config", "dtype", "bfloat16"),
-        ("model_config", "hf_config", Object(to_json_string=lambda: "rope")),
+        ("model_config", "hf_config", Object(to_json_string=lambda: '{"rope_theta": 1}')),
         ("cache_config", "cache_dtype", "fp8"),
         ("cache_config", "kv_cache_layout", "LBNHC"),
         (None, "backend", "FLASH_ATTN"),
     ],
 )
 def test_a_different_engine_shares_no_blocks(node, monkeypatch, section, field, value):
-    monkeypatch.setattr(_worker, "_CHUNK_BYTES", 1)
+    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 1)
     keys, url = chain(2), clientlib.url(node)
     with Engine(url, BY_LAYER) as engine, Engine(url, BY_LAYER, change=lambda c: setattr(vars(c).get(section, c), field, value)) as other:
         compute(engine, keys)
@@ -205,10 +205,10 @@ def test_media_are_cached_only_when_vllm_hashes_their_contents(node, cache_gb, p
         config.cache_config.enable_prefix_caching = prefix_caching
 
     with Engine(clientlib.url(node), BY_LAYER, change=change) as engine:
-        compute(engine, saved_with_media := chain(2), media=["image"])
+        compute(engine, saved_with_media := chain(2), mm_features=["image"])
         compute(engine, keys := chain(2))
         assert matched(engine, new_request(keys)) == 8
-        assert matched(engine, new_request(keys, media=["image"])) == matched(engine, new_request(saved_with_media)) == cached
+        assert matched(engine, new_request(keys, mm_features=["image"])) == matched(engine, new_request(saved_with_media)) == cached
 
 
 def test_the_last_token_is_left_to_compute(node):
@@ -232,26 +232,26 @@ def test_a_timed_out_load_is_recomputed_and_its_staging_is_replaced(own_node, mo
             request, failed = load(engine, keys, [8, 9])
         pause.close()
         assert failed == {8, 9}
-        assert engine.workers[0]._worker._stagings.queue[-1].is_detached()
-        clientlib.wait_until(lambda: engine.workers[0]._worker._cache.lookup(keys), "the node")
+        assert engine.workers[0]._worker._shard.copier._stagings.queue[-1].is_detached()
+        client = engine.workers[0]._client
+        clientlib.wait_until(lambda: client._cluster.local_node(math.inf), "the node")
         assert matched(engine, request) == 0
         assert not load(engine, keys, [10, 11])[1]
         assert engine.memories[0].holds(11, keys[1] + b"\0")
 
 
 def test_a_paused_node_blocks_no_step_and_saves_hold_a_bounded_number_of_pages(own_node):
-    def unsettled(connector, method, *arguments):
-        return getattr(connector, method)(*arguments)
-
     with Engine(clientlib.url(own_node), BY_LAYER) as engine:
         first, second = chain(9), chain(2)
+        assert matched(engine, new_request(first)) == 0
+        engine.step()
         with clientlib.paused(own_node):
             assert engine.scheduler.get_num_new_matched_tokens(new_request(first), 0) == (None, False)
             compute(engine, first, call=unsettled)
-            compute(engine, second, first_page=10, call=unsettled)
-            assert engine.pool.held() == list(range(9))
+            compute(engine, second, first_page=11, call=unsettled)
+            assert engine.pool.held() == list(range(1, 10))
             assert engine.scheduler.has_pending_push_work() and engine.scheduler.has_pending_block_frees()
-        step(engine)
+        engine.step()
         assert not engine.pool.held()
         assert (matched(engine, new_request(first)), matched(engine, new_request(second))) == (36, 0)
 
@@ -265,6 +265,104 @@ def test_a_dead_node_costs_only_a_recompute(own_node):
         assert not engine.pool.held()
 
 
+def test_pages_of_earlier_weights_are_not_saved_under_the_new_ones(node):
+    with Engine(clientlib.url(node), BY_LAYER) as engine:
+        compute(engine, (keys := chain(4))[:2])
+        engine.config.model_config.model = __file__
+        engine.runners[0].reload_weights()
+        compute(engine, keys, local=2)
+        assert matched(engine, new_request(keys)) == 0
+        compute(engine, keys[:2])
+        compute(engine, keys, local=2)
+        assert matched(engine, new_request(keys)) == 16
+        # The scheduler still has the old name, but the worker does not load under it.
+        assert load(engine, keys, [8, 9, 10, 11], lambda: engine.runners[0].reload_weights(weights_iterator=[]))[1] == {8, 9, 10, 11}
+
+
+def test_a_reset_succeeds_during_a_save_which_keeps_its_pages(own_node):
+    with Engine(clientlib.url(own_node), BY_LAYER) as engine:
+        with clientlib.paused(own_node):
+            compute(engine, keys := chain(2), call=unsettled)
+            assert engine.manager.reset_prefix_cache() and engine.pool.held() == [1, 2]
+        assert matched(engine, new_request(keys)) == 8 and not engine.pool.held()
+
+
+def test_nothing_is_saved_behind_a_synchronous_load_of_another_connector(node):
+    with Engine(clientlib.url(node), BY_LAYER) as engine:
+        request = new_request((keys := chain(4))[:3])
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3, 4]), 0)
+        request.num_computed_tokens = 8
+        engine.step({request.request_id: (5, [1, 2, 3, 4])}, has_sync_kv_loads=True)
+        compute(engine, keys, local=1)
+        assert matched(engine, new_request(keys)) == 0
+
+
+def test_a_hit_needs_its_window_and_state_and_loads_only_those(own_node):
+    keys, tables = chain(4), [[1, 2, 3, 4], [5, 6, 7, 8], [0, 0, 0, 9]]
+    with Engine(clientlib.url(own_node), BY_LAYER, specs=[FullAttentionSpec, SlidingWindowSpec, MambaSpec]) as engine:
+        request, (memory,) = new_request(keys), engine.memories
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(*tables), 0)
+        for page in range(16):
+            memory.write(page, bytes([page]))
+        engine.step({request.request_id: (16, *tables)}, states={request.request_id: [(2, 9, 16)]})
+        assert engine.workers[0].get_kv_connector_stats().data["save_bytes"] == 7 * 768
+        assert matched(engine, parting := new_request(keys[:3] + chain(2))) == 0 and parting.shared_prefix_boundary == 12
+        for fails in (False, True):
+            longer = new_request(keys + chain(1))
+            assert matched(engine, longer, 4) == 12
+            engine.scheduler.update_state_after_alloc(longer, fake_vllm.blocks([1, 10, 11, 12], [0, 0, 13, 14], [0, 0, 0, 15]), 12)
+            if fails:
+                clientlib.kill(own_node)
+            assert engine.step() == ({longer.request_id} if fails else set())
+            assert all(map(memory.holds, [0, *range(10, 16)], [bytes([page]) for page in (0, 2, 3, 4, 7, 8, 9)]))
+
+
+def test_with_eagle_the_last_matched_block_is_recomputed(node):
+    def speculate(config):
+        eagle = {"use_eagle": lambda: True, "use_eagle_block_drop": lambda: True}
+        config.speculative_config = Object(method="mtp", draft_model_config=config.model_config, **eagle)
+        config.parallel_config.pipeline_parallel_size = 1
+
+    with Engine(clientlib.url(node), BY_LAYER, change=speculate) as engine:
+        compute(engine, keys := chain(3))
+        assert [matched(engine, new_request(keys + chain(more), extra)) for more, extra in ((0, 0), (0, 1), (2, 1))] == [8, 8, 8]
+
+
+def test_a_request_waits_for_a_load_of_its_prefix(node):
+    with Engine(clientlib.url(node), BY_LAYER) as engine:
+        compute(engine, keys := chain(3))
+        second, results = new_request(keys), []
+        load(engine, keys[:2], [8, 9], lambda: results.append(settled(engine.scheduler, "get_num_new_matched_tokens", second, 0)))
+        assert results == [(None, False)] and matched(engine, second, 8) == 4
+
+
+def test_a_hand_over_is_stored_when_its_step_ends(node):
+    with Engine(clientlib.url(node), BY_LAYER) as engine:
+        compute(engine, keys := chain(3), call=unsettled, kv_transfer_params={"do_remote_decode": True})
+        assert not engine.pool.held() and matched(engine, new_request(keys)) == 12
+
+
+def test_a_request_can_opt_out_or_set_a_ttl(node):
+    with Engine(clientlib.url(node), BY_LAYER) as engine:
+        for parameters, cached in (({"ultrakv_save": False}, 0), ({"ultrakv_ttl": "soon"}, 0), ({"ultrakv_ttl": 600}, 8)):
+            compute(engine, keys := chain(2), kv_transfer_params=parameters)
+            assert matched(engine, new_request(keys)) == cached
+        compute(engine, keys := chain(2), kv_transfer_params={"ultrakv_ttl": 0.05})
+        clientlib.wait_until(lambda: matched(engine, new_request(keys)) == 0, "the blocks to expire")
+
+
+@pytest.mark.parametrize("geometry", [BY_LAYER, BY_PAGE, UNEVEN])
+@pytest.mark.parametrize("options", [{}, {"transport": "tcp"}, {"declare_layout": True}])
+def test_shared_pages_are_filled_without_staging_unless_they_have_a_layout(node, connect, monkeypatch, geometry, options):
+    with Engine(clientlib.url(node), geometry, allocate=connect(node).buffer, **options) as engine:
+        compute(engine, keys := chain(3))
+        if "declare_layout" not in options:
+            monkeypatch.delattr(Pages, "copy")
+        assert not load(engine, keys, [15, 7, 9])[1]
+        assert all(map(engine.memories[0].holds, [15, 7, 9], [key + b"\0" for key in keys]))
+        assert not any(layer.any() for page in (0, 8, 14) for layer in engine.memories[0].layers(page))
+
+
 def speculate_in_a_pipeline(config):
     config.speculative_config, config.use_v2_model_runner = Object(method="ngram", model=None), False
     config.parallel_config.pipeline_parallel_size = 2
@@ -274,9 +372,9 @@ def speculate_in_a_pipeline(config):
     ("code", "arguments"),
     [
         ("option_invalid", {"geometry": BY_LAYER, "uri": "misspelled"}),
-        ("model_unsupported", {"geometry": BY_LAYER, "spec": Object}),
+        ("model_unsupported", {"geometry": BY_LAYER, "specs": [Object]}),
         ("model_unsupported", {"geometry": BY_LAYER, "change": speculate_in_a_pipeline}),
-        ("model_unsupported", {"geometry": BY_LAYER, "spec": type("RSWASpec", (fake_vllm.FullAttentionSpec,), {"rswa_window": 8})}),
+        ("model_unsupported", {"geometry": BY_LAYER, "specs": [type("RSWASpec", (FullAttentionSpec,), {"rswa_window": 8})]}),
         ("model_unsupported", {"geometry": BY_LAYER | {"strides": [32, 512, 8, 1]}}),
     ],
 )

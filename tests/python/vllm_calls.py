@@ -2,6 +2,7 @@
 
 The first line describes the K/V tensors. Each other line lists the calls of one step as [method, arguments, result]. A request
 appears as its id and those of its fields that have changed. `lose_cache` is not vLLM's: there the node restarted, empty.
+`reset_prefix_cache` is a call of the cache manager, which the connector wraps.
 """
 
 import pathlib
@@ -13,20 +14,20 @@ REQUEST_FIELDS = ["num_tokens", "num_prompt_tokens", "num_computed_tokens", "num
 
 def settled(connector, method, *arguments, of=None):
     """Calls a method with its lookups and transfers complete, so that results do not depend on timing."""
-    if method == "get_finished":
-        wait([*connector._worker._loads.values(), *connector._worker._saves.values()])
-    while (result := getattr(of or type(connector), method)(connector, *arguments)) == (None, False):
-        pass
-    return result
+    if method == "get_transfer_results":
+        wait(connector._worker.pending())
+    if method == "get_num_new_matched_tokens":
+        connector._scheduler._wait_left = 120
+    return getattr(of or type(connector), method)(connector, *arguments)
 
 
 def plain(method, result):
     """The part of a result that vLLM acts on, as JSON."""
     match method:
-        case "get_num_new_matched_tokens" | "request_finished":
+        case "get_num_new_matched_tokens" | "request_finished_all_groups":
             return list(result)
-        case "get_finished":
-            return [sorted(ids or ()) for ids in result]
+        case "get_transfer_results":
+            return [sorted(result.finished_recving), sorted(result.failed_recving)]
         case "get_block_ids_with_load_errors":
             return sorted(result)
     return None

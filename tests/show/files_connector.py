@@ -5,17 +5,19 @@ import os
 import pathlib
 from concurrent.futures import ThreadPoolExecutor
 
+from ultrakv import Match
 from ultrakv.vllm import UltraKVConnector
 
 
 class Files:
+    pool = ThreadPoolExecutor(8)
+
     def __init__(self, folder):
         self.folder = folder
-        self.pool = ThreadPoolExecutor(8)
         folder.mkdir(exist_ok=True)
 
-    def lookup(self, keys, timeout):
-        return next((at for at, key in enumerate(keys) if not (self.folder / key.hex()).exists()), len(keys))
+    def match(self, keys, attachments, **_):
+        return Match(next((at for at, key in enumerate(keys) if not (self.folder / key.hex()).exists()), len(keys)), {})
 
     def load(self, keys, buffers):
         for key, buffer in zip(keys, buffers, strict=False):
@@ -29,16 +31,16 @@ class Files:
             (self.folder / "partial").rename(self.folder / key.hex())
         return len(buffers)
 
-    def lookup_async(self, keys, timeout):
-        return self.pool.submit(self.lookup, keys, timeout)
-
-    def load_async(self, keys, buffers, start, timeout):
+    def load_async(self, keys, buffers, start, **_):
         return self.pool.submit(self.load, keys[start:], buffers)
 
-    def store_async(self, keys, buffers, start, timeout):
+    def store_async(self, keys, buffers, start, **_):
         return self.pool.submit(self.store, keys[start:], buffers)
 
 
 class FilesConnector(UltraKVConnector):
-    def _namespace(self, model):
-        return Files(pathlib.Path(os.environ["BLOCK_FOLDER"], hashlib.sha256(model.encode()).hexdigest()))
+    def _wants_layout(self):
+        return False
+
+    def _namespace(self, name):
+        return Files(pathlib.Path(os.environ["BLOCK_FOLDER"], hashlib.sha256(name.model.encode()).hexdigest()))

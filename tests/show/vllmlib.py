@@ -34,8 +34,9 @@ ENVIRONMENT = {
 }
 
 
-def connector(url, name="UltraKVConnector", module="ultrakv.vllm"):
-    return {"kv_connector": name, "kv_connector_module_path": module, "kv_role": "kv_both", "kv_connector_extra_config": {"url": url}}
+def connector(url, name="UltraKVConnector", module="ultrakv.vllm", **options):
+    options["url"] = url
+    return {"kv_connector": name, "kv_connector_module_path": module, "kv_role": "kv_both", "kv_connector_extra_config": options}
 
 
 def prompt(seed, length):
@@ -56,11 +57,11 @@ def server(logs, name, command, port):
 
 
 @contextlib.contextmanager
-def serve(logs, name, connector):
+def serve(logs, name, connector, more_flags=""):
     """Runs vLLM without a prefix cache of its own, and yields its address."""
     (port,) = nodes.free_ports(1)
     flags = f"--model {MODEL} --host 127.0.0.1 --port {port} --dtype float32 --enforce-eager --max-model-len 8192"
-    flags += " --no-enable-prefix-caching --enable-prompt-tokens-details"
+    flags += f" --no-enable-prefix-caching --enable-prompt-tokens-details {more_flags}"
     command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", *flags.split(), "--kv-transfer-config", json.dumps(connector)]
     with server(logs, name, command, port) as address:
         complete(address, [1000] * TAIL)

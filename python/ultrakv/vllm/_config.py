@@ -1,19 +1,24 @@
-"""The connector's options, and the name under which a worker's pages are cached."""
+"""The connector's options, the set-ups that it refuses, and the settings that determine a page's bytes."""
 
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
-import hashlib
-import json
+import platform
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
+import torch
 import vllm
+from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.v1.kv_cache_interface import FullAttentionSpec
 
+from .._checkpoint import without_origin
 from .._options import EngineOptions
 from ..errors import RequestError
+from ._pages import Pages
+
+# The GPU backends whose tensors are ``[pages][heads][tokens][K, V][head_size]``.
+_PLAIN_BACKENDS = {"FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"}
 
 
 @dataclass(frozen=True)
@@ -21,21 +26,16 @@ class Options(EngineOptions):
     """The contents of ``kv_connector_extra_config``."""
 
     gpu_ipc: bool = True
+    share_pages: bool = False
+    declare_layout: bool | None = None
+    handover: bool = True
+
+    def __post_init__(self) -> None:
+        if not all(isinstance(flag, bool | None) for flag in (self.share_pages, self.declare_layout, self.handover)):
+            raise RequestError("option_invalid", "share_pages, declare_layout and handover are true or false")
 
 
-def layer_specs(config: Any, kv_cache_config: Any) -> dict[str, Any]:
-    """The cache spec of each layer. Refuses what cannot be cached page by page."""
-    groups = kv_cache_config.kv_cache_groups
-    specs: dict[str, Any] = {}
-    for group in groups:
-        uniform = dict.fromkeys(group.layer_names, group.kv_cache_spec)
-        specs |= getattr(group.kv_cache_spec, "kv_cache_specs", uniform)
-    if len(groups) != 1 or not all(isinstance(spec, FullAttentionSpec) and not spec.non_causal for spec in specs.values()):
-        detail = "UltraKVConnector needs one K/V cache group of causal full attention"
-        raise RequestError("model_unsupported", detail)
-    # This subclass of full attention replaces a running request's pages with an empty one.
-    if any(hasattr(spec, "rswa_window") for spec in specs.values()):
-        raise RequestError("model_unsupported", "UltraKVConnector does not support reference sliding-window attention")
+def check_parallelism(config: Any) -> None:
     parallel = config.parallel_config
     if parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1:
         detail = "UltraKVConnector does not support context parallelism"
@@ -47,7 +47,6 @@ def layer_specs(config: Any, kv_cache_config: Any) -> dict[str, Any]:
     if config.speculative_config and parallel.pipeline_parallel_size > 1 and not config.use_v2_model_runner:
         detail = "UltraKVConnector does not support speculative decoding with pipeline parallelism on model runner V1"
         raise RequestError("model_unsupported", detail)
-    return specs
 
 
 def hashes_cover_media(config: Any) -> bool:
@@ -56,37 +55,51 @@ def hashes_cover_media(config: Any) -> bool:
     return not media or bool(media.mm_processor_cache_gb or config.cache_config.enable_prefix_caching)
 
 
-def _revision(model_config: Any) -> Any:
-    """The hub's commit, or the sizes and times of a local model's files."""
-    path = Path(model_config.model)
-    if not path.exists():
-        return getattr(model_config.revision, "resolved", model_config.revision)
-    files = sorted(path.iterdir()) if path.is_dir() else [path]
-    return [(f.name, f.stat().st_size, f.stat().st_mtime) for f in files if f.is_file()]
+def _backends(config: Any, layers: list[str] | None = None) -> list[str]:
+    return sorted(backend.get_name() for backend in get_current_attn_backends(config, layers))
 
 
-def model_name(config: Any, options: Options, pages: Any, shard: str) -> str:
-    """A name that covers everything but the tokens that determines a page's bytes."""
-    model, cache = config.model_config, config.cache_config
+def with_layout(config: Any, pages: Pages, specs: dict[str, Any]) -> Pages:
+    """The pages with a declared layout, if it is known how their kernel packs them."""
+    if not all(type(spec) is FullAttentionSpec and spec.head_size == spec.head_size_v for spec in specs.values()):
+        return pages
+    backends = _backends(config, list(specs))
+    # The kernels for AMX and for other processors pack tiles.
+    is_tiled = torch.cpu._is_amx_tile_supported() and any(spec.dtype == torch.bfloat16 for spec in specs.values())
+    if backends == ["CPU_ATTN"] and platform.machine() == "x86_64" and not is_tiled:
+        return pages.declared(has_transposed_keys=True)
+    return pages.declared(has_transposed_keys=False) if _PLAIN_BACKENDS.issuperset(backends) else pages
+
+
+def draft_config(config: Any) -> Any:
+    """The configuration of a draft model that has layers in the K/V cache."""
     speculative = config.speculative_config
+    return speculative.draft_model_config if speculative and (speculative.use_eagle() or speculative.uses_draft_model()) else None
+
+
+def _model_facts(model: Any) -> list[Any]:
     media, hf_config = model.multimodal_config, model.hf_config.to_json_string()
-    facts = [
-        vllm.__version__,
-        model.model,
-        options.revision or _revision(model),
-        hf_config,
+    return [
+        without_origin(hf_config),
         # LongRoPE chooses its frequencies by the engine's context length.
         "longrope" in hf_config and model.max_model_len,
         # A media hash covers the request's processing options, but not the engine's.
         media and (media.mm_processor_kwargs, media.video_pruning_rate),
         model.dtype,
         model.quantization,
-        config.load_config.load_format,
-        speculative and (speculative.method, speculative.model),
-        cache.cache_dtype,
-        cache.block_size,
-        cache.kv_cache_layout,
-        pages,
+        getattr(model, "quantization_config", None),
     ]
-    digest = hashlib.sha256(json.dumps(facts, default=str).encode()).hexdigest()
-    return f"vllm/{model.model[-128:]}/{digest}/{shard}"
+
+
+def page_facts(config: Any, groups: dict[int, Pages]) -> list[Any]:
+    """Everything but the weights and the tokens that determines a page's bytes."""
+    cache, draft = config.cache_config, draft_config(config)
+    return [
+        vllm.__version__,
+        _model_facts(config.model_config),
+        draft and (config.speculative_config.method, _model_facts(draft)),
+        cache.cache_dtype,
+        cache.kv_cache_layout,
+        _backends(config),
+        [(number, pages.description, pages.kernel_family()) for number, pages in groups.items()],
+    ]

@@ -3,85 +3,124 @@
 # mypy: disable-error-code="import-not-found, misc"
 from __future__ import annotations
 
+import contextlib
+import functools
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from vllm.distributed import get_pp_group, get_tp_group
-from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorTransferResults, SupportsHMA
+from vllm.v1.worker.worker_base import WorkerBase
 
+from .._checkpoint import digest_of
+from .._hooks import callers, wrap
 from ..client import Namespace
-from ._config import Options, hashes_cover_media, layer_specs, model_name
-from ._messages import FinishedSaves, Handshake, Step
-from ._pages import pages_of
+from ..errors import RequestError
+from ._config import Options, check_parallelism, page_facts, with_layout
+from ._copier import Copier
+from ._lookups import Lookups
+from ._messages import Name, Report, Step
+from ._pages import pages_of, shared_allocations
+from ._parts import Parts, layer_specs
 from ._scheduler import Scheduler
-from ._worker import Worker
+from ._shard import Shard
+from ._stats import Counters, Metrics, Stats
+from ._weights import Weights
+from ._worker import LOAD_THREADS, Worker
 
 logger = logging.getLogger("vllm.ultrakv")
 
+# `MultiConnector` finds the class of a child's statistics by its name alone.
+with contextlib.suppress(ValueError):
+    KVConnectorFactory.register_connector("UltraKVConnector", "ultrakv.vllm", "UltraKVConnector")
 
-class UltraKVConnector(KVConnectorBase_V1):
+
+class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     """Shares vLLM's K/V pages through an UltraKV cluster.
 
     vLLM creates one instance in the scheduler and one in each worker.
     """
 
+    _scheduler: Scheduler
     _worker: Worker
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        transfer = vllm_config.kv_transfer_config
-        # By default vLLM fails a request whose load misses. Its scheduler reads this
-        # setting after it has created the connector.
-        transfer.kv_load_failure_policy = "recompute"
-        self._options = Options.parse(transfer.kv_connector_extra_config)
-        self._specs = layer_specs(vllm_config, kv_cache_config)
-        self._block_tokens = vllm_config.cache_config.block_size
+        # By default vLLM fails a request whose load misses. Its scheduler reads this setting after it has created
+        # the connector, from the outermost one: a `MultiConnector` gives its children copies.
+        for connector in callers(KVConnectorBase_V1):
+            connector._vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
+        self._options = Options.parse(vllm_config.kv_transfer_config.kv_connector_extra_config)
+        check_parallelism(vllm_config)
+        self._parts = Parts(kv_cache_config)
         self._client = self._options.client()
-        self._scheduler = Scheduler(self._block_tokens, self._options.lookup_timeout)
-        self._scheduler.loads_enabled = transfer.is_kv_consumer
-        self._scheduler.saves_enabled = transfer.is_kv_producer
-        self._scheduler.media_enabled = hashes_cover_media(vllm_config)
+        self._counters = Counters()
+        self._failed_pages: set[int] = set()
 
     @property
     def requires_kv_delivery(self) -> bool:
         return False
 
-    def _namespace(self, model: str) -> Namespace:
-        salt = self._options.salt
-        return self._client.namespace(model, salt=salt, tokens=self._block_tokens)
+    def _namespace(self, name: Name) -> Namespace:
+        return self._client.namespace(name.model, name.layout, self._options.salt, tokens=self._parts.block_tokens)
 
     def shutdown(self) -> None:
-        if hasattr(self, "_worker"):
-            self._worker.close()
+        for half in ("_scheduler", "_worker"):
+            if hasattr(self, half):
+                getattr(self, half).close()
         self._client.close()
+
+    def get_kv_connector_stats(self) -> Stats | None:
+        return self._counters.take()
+
+    @classmethod
+    def build_kv_connector_stats(cls, data: dict[str, float] | None = None) -> Stats:
+        return Stats(data or {})
+
+    @classmethod
+    def build_prom_metrics(cls, *arguments: Any, **options: Any) -> Metrics:
+        return Metrics(*arguments, **options)
 
     # The worker's methods.
 
+    def get_mem_pool_context(self) -> Any:
+        is_shared = self._options.share_pages and self._vllm_config.device_config.device_type == "cpu"
+        return shared_allocations(self._client) if is_shared else None
+
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        config, cache_config = self._vllm_config, self._kv_cache_config
-        pages = pages_of(kv_caches, self._specs, cache_config.num_blocks)
-        backends = sorted(b.get_name() for b in get_current_attn_backends(config))
+        config, cache_config, options = self._vllm_config, self._kv_cache_config, self._options
+        if (worker := next(callers(WorkerBase), None)) is None:
+            raise RequestError("model_unsupported", "UltraKVConnector cannot find vLLM's worker, so it would miss changes of the weights")
+        weights = Weights(worker, options.revision)
+        specs = {number: layer_specs(group) for number, group in enumerate(cache_config.kv_cache_groups) if group.layer_names}
+        groups = {number: pages_of(kv_caches, layers, cache_config.num_blocks) for number, layers in specs.items()}
+        declared = {number: with_layout(config, groups[number], layers) for number, layers in specs.items()}
         # Consecutive ranks hold identical pages if they outnumber the K/V heads, as
         # with an MLA latent. They share a name, and only the first one saves.
-        replicas = cache_config.kv_tp_replicas
-        tensor, pipeline = get_tp_group(), get_pp_group()
-        shard, replica = divmod(tensor.rank_in_group, replicas)
-        self._model = model_name(
-            config,
-            self._options,
-            [pages.description, pages.kernel_family(), backends],
-            f"tp{shard}of{tensor.world_size // replicas}/pp{pipeline.rank_in_group}of{pipeline.world_size}",
-        )
-        logger.info("UltraKV stores %d-byte blocks as %s", pages.block_bytes, self._model)
-        cache, options = self._namespace(self._model), self._options
-        self._worker = Worker(self._client, cache, pages, options.timeout, is_writer=replica == 0, use_ipc=options.gpu_ipc)
+        tensor, pipeline, replicas = get_tp_group(), get_pp_group(), cache_config.kv_tp_replicas
+        position = (tensor.rank_in_group // replicas, tensor.world_size // replicas, pipeline.rank_in_group, pipeline.world_size)
+        is_writer = tensor.rank_in_group % replicas == 0
+        settings = digest_of([page_facts(config, groups), position, options.revision])
+        copier = Copier(self._client, list(groups.values()), LOAD_THREADS + is_writer, options.timeout, use_ipc=options.gpu_ipc)
+        shard = Shard(self._parts, groups, declared, settings, functools.cache(self._wants_layout), self._namespace, copier, self._counters)
+        rank = pipeline.rank_in_group * tensor.world_size + tensor.rank_in_group
+        self._worker = Worker(shard, weights, options, rank, is_writer=is_writer)
+        for name in ("sleep", "discard"):
+            wrap(worker, name, self._before_unmapping)
+        logger.info("UltraKV stores pages of %s bytes, with the settings %s", [p.block_bytes for p in groups.values()], settings[:16])
 
-    def get_handshake_metadata(self) -> Handshake:
-        return Handshake(self._model)
+    def _wants_layout(self) -> bool:
+        wanted = self._options.declare_layout
+        return self._client.has_codecs(timeout=self._options.lookup_timeout) if wanted is None else wanted
+
+    def _before_unmapping(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self._worker.discard_pages()
+        return method(*arguments, **options)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        self._worker.start_loads(self._get_connector_metadata())
+        self._worker.begin(self._get_connector_metadata())
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Does nothing: a request is scheduled only after its load."""
@@ -92,50 +131,69 @@ class UltraKVConnector(KVConnectorBase_V1):
     def wait_for_save(self) -> None:
         self._worker.start_saves(self._get_connector_metadata())
 
+    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
+        loads = self._worker.finished_loads()
+        # Only a single chain is of use without its end.
+        if len(self._parts.all) == 1:
+            self._failed_pages.update(*loads.values())
+            return KVConnectorTransferResults(finished_recving=set(loads))
+        return KVConnectorTransferResults(finished_recving=set(loads), failed_recving={name for name, missing in loads.items() if missing})
+
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
-        return None, self._worker.finished_loads()
+        return None, self.get_transfer_results(finished_req_ids).finished_recving
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        return self._worker.failed_pages()
+        failed, self._failed_pages = self._failed_pages, set()
+        return failed
 
-    def build_connector_worker_meta(self) -> FinishedSaves | None:
-        numbers = self._worker.finished_saves()
-        return FinishedSaves(numbers) if numbers else None
+    def build_connector_worker_meta(self) -> Report:
+        return self._worker.report()
 
     # The scheduler's methods.
 
-    def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], Handshake]) -> None:
-        models = {handshake.model for handshake in metadata.values()}
-        self._scheduler.caches = [self._namespace(model) for model in models]
-        self._scheduler.workers = len(metadata)
+    def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], Any]) -> None:
+        """Does nothing: a `MultiConnector` has one handshake, which is another child's. Workers report their names with each step."""
 
-    def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
-        self._scheduler.pool = gpu_block_pool
+    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+        config, options = self._vllm_config, self._options
+        self._parts.managers = kv_cache_manager.coordinator.single_type_managers
+        lookups = Lookups(self._parts, self._namespace, config.parallel_config.world_size, options.lookup_timeout, self._counters)
+        self._scheduler = Scheduler(config, options, kv_cache_manager, self._parts, lookups, self._counters)
+        wrap(kv_cache_manager, "reset_prefix_cache", self._scheduler.reset)
+
+    def on_new_request(self, request: Any) -> None:
+        self._scheduler.state(request)
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         tokens = self._scheduler.matched_tokens(request, num_computed_tokens)
         return tokens, bool(tokens)
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        self._scheduler.allocated(request, blocks, num_external_tokens)
+        self._scheduler.allocated(request, blocks.get_block_ids(), num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> Step:
         return self._scheduler.build_step(scheduler_output)
 
     def update_connector_output(self, connector_output: Any) -> None:
-        if (finished := connector_output.kv_connector_worker_meta) is not None:
-            self._scheduler.saves_finished(finished.numbers)
+        self._scheduler.update(connector_output)
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, None]:
+        return self.request_finished_all_groups(request, (block_ids,))
+
+    def request_finished_all_groups(self, request: Any, block_ids: tuple[list[int], ...]) -> tuple[bool, None]:
         self._scheduler.finished(request, block_ids)
         return False, None
 
+    def take_events(self) -> list[Any]:
+        events, self._scheduler.events = self._scheduler.events, []
+        return events
+
     def has_pending_push_work(self) -> bool:
-        return self._scheduler.has_saves()
+        return bool(self._scheduler.saves)
 
     def has_pending_block_frees(self) -> bool:
-        return self._scheduler.saves_will_free_pages()
+        return self._scheduler.saves.will_free_pages()
 
     def reset_cache(self) -> bool:
-        logger.warning("UltraKV's blocks are shared; restart with a new salt instead")
-        return False
+        """Deletes nothing: other engines share the blocks, and other weights have other names."""
+        return True

@@ -1,23 +1,34 @@
 """Copies whole pages between vLLM's K/V tensors and staging memory.
 
-A stored block is one page of every layer, in the order of their addresses. Pages
-are opaque: on a CPU the attention kernel packs them, whatever their shape says.
+A stored block is one page of every layer of a cache group, in the order of their addresses. It has the pages' own bytes, which a kernel
+may pack in any way. Only for the node's codecs, and where the packing is known, are the numbers rearranged into a `Layout`.
 """
 
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from .._memory import address_of
+from .._memory import address_of, region_at
 from ..client import Client
 from ..errors import RequestError
 from ..gpu import GpuPages, GpuTensor
+from ..layout import Layout
+
+
+class _Piece(NamedTuple):
+    """`view[page]` has the block's bytes at `span`, if those are given this shape and then this index."""
+
+    view: Any
+    span: slice
+    shape: tuple[int, ...]
+    part: Any = ...
 
 
 @dataclass
@@ -63,9 +74,11 @@ def _layer(tensor: Any, page_bytes: int, page_count: int) -> _Run:
 class Pages:
     """Pages in host memory. NumPy copies them without the GIL or torch's threads."""
 
+    layout: Layout | None = None
+
     def __init__(self, tensors: dict[str, Any], specs: dict[str, Any], page_count: int) -> None:
         # Layers that share another layer's cache have its address.
-        names = {tensors[name].data_ptr(): name for name in specs}
+        names = {tensors[name].data_ptr(): name for name in reversed(specs)}
         runs: list[_Run] = []
         self.description: list[Any] = []
         self._layers: list[GpuTensor] = []
@@ -77,20 +90,60 @@ class Pages:
             if not runs or not runs[-1].extend(layer):
                 runs.append(layer)
             shape = (*tensor.shape[1:], *tensor.stride()[1:])
-            self.description.append((name, str(tensor.dtype), shape, page_bytes))
+            # A state's tensor is raw bytes, which only its spec describes.
+            state = str([getattr(specs[name], field, None) for field in ("block_size", "shapes", "dtypes")])
+            self.description.append((name, str(tensor.dtype), shape, page_bytes, state))
         self.device = runs[0].first.device
-        self._runs = []
+        self._runs, self._pieces = runs, []
         self.block_bytes = 0
         for run in runs:
             shape = (page_count, run.layers, run.page_bytes)
             view = self._view(run.first, shape, (run.page_stride, run.layer_stride, 1))
             start = self.block_bytes
             self.block_bytes += run.layers * run.page_bytes
-            self._runs.append((view, slice(start, self.block_bytes), shape[1:]))
+            self._pieces.append(_Piece(view, slice(start, self.block_bytes), shape[1:]))
 
-    def _view(self, tensor: Any, shape: Any, strides: Any) -> Any:
-        interface = {"version": 3, "typestr": "|u1", "data": (tensor.data_ptr(), False), "shape": shape, "strides": strides}
+    def _view(self, tensor: Any, shape: Any, strides: Any, offset: int = 0, size: int = 1) -> Any:
+        """Elements of `size` bytes. The strides and the offset are in bytes."""
+        interface = {"version": 3, "typestr": f"|u{size}", "data": (tensor.data_ptr() + offset, False), "shape": shape, "strides": strides}
         return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))
+
+    def declared(self, *, has_transposed_keys: bool) -> Pages:
+        """The same pages with blocks in a `Layout`, or `self` if they fit none.
+
+        A tensor is ``[pages][heads][tokens][K, V][head_size]``. With `has_transposed_keys`, a head's bytes are instead
+        ``[head_size][tokens]`` of keys and then ``[tokens][head_size]`` of values.
+        """
+        first = self._runs[0].first
+        dtype, size = str(first.dtype).removeprefix("torch."), first.element_size()
+        is_uniform = len({layer[1:] for layer in self.description}) == 1 and len(first.shape) == 4
+        if not is_uniform or dtype not in ("float32", "float16", "bfloat16") or first.shape[0] != self._page_count:
+            return self
+        (_, heads, tokens, both), (_, head, token, number) = first.shape, (size * stride for stride in first.stride())
+        width = both // 2
+        sides = [(0, token, number), (width * number, token, number)]
+        if has_transposed_keys:
+            sides = [(0, size, tokens * size), (tokens * width * size, width * size, size)]
+        pages = copy.copy(self)
+        pages.layout, pages._pieces, pages.block_bytes = Layout(dtype, len(self._layers), heads, width, tokens), [], 0
+        for run in self._runs:
+            span = slice(pages.block_bytes, pages.block_bytes + run.layers * heads * tokens * both * size)
+            pages.block_bytes, shape = span.stop, (self._page_count, run.layers, heads, tokens, width)
+            for side, (offset, *strides) in enumerate(sides):
+                view = self._view(run.first, shape, (run.page_stride, run.layer_stride, head, *strides), offset, size)
+                pages._pieces.append(_Piece(view, span, (run.layers, 2, *shape[2:]), (slice(None), side)))
+        return pages
+
+    def shared(self, pages: list[int]) -> tuple[list[memoryview], list[tuple[int, int]]] | None:
+        """Buffers and segments with which a node fills these pages itself, if they lie in shared memory."""
+        first, last = self._layers[0], self._layers[-1]
+        span = last.address + last.page_bytes - first.address
+        region = region_at(first.address, span + (self._page_count - 1) * first.page_stride)
+        if region is None or self.layout or any(layer.page_stride != first.page_stride for layer in self._layers):
+            return None
+        memory = memoryview(region)[first.address - region.start :]
+        segments = [(layer.address - first.address, layer.page_bytes) for layer in self._layers]
+        return [memory[page * first.page_stride :][:span] for page in pages], segments
 
     def kernel_family(self) -> str:
         """What decides, besides the backend, how the kernel packs a page."""
@@ -114,18 +167,18 @@ class Pages:
     def copy(self, pages: list[int], blocks: list[memoryview], fence: Any, *, load: bool) -> None:
         """Copies the blocks into the pages if `load` is set, or else the reverse."""
         for page, block in zip(pages, blocks, strict=True):
-            for view, span, shape in self._runs:
-                staged = np.frombuffer(block[span], np.uint8).reshape(shape)
+            for view, span, shape, part in self._pieces:
+                staged = np.frombuffer(block[span], view.dtype).reshape(shape)[part]
                 np.copyto(*((view[page], staged) if load else (staged, view[page])))
 
 
 class CudaPages(Pages):
     """Pages on a GPU. Without CUDA IPC they are copied through pinned staging on a stream of their own."""
 
-    def _view(self, tensor: Any, shape: Any, strides: Any) -> Any:
-        view = torch.empty(0, dtype=torch.uint8, device=tensor.device)
-        offset = tensor.data_ptr() - _storage(tensor)
-        return view.set_(tensor.untyped_storage(), offset, shape, strides)
+    def _view(self, tensor: Any, shape: Any, strides: Any, offset: int = 0, size: int = 1) -> Any:
+        view = torch.empty(0, dtype={1: torch.uint8, 2: torch.int16, 4: torch.int32}[size], device=tensor.device)
+        offset += tensor.data_ptr() - _storage(tensor)
+        return view.set_(tensor.untyped_storage(), offset // size, shape, [stride // size for stride in strides])
 
     def kernel_family(self) -> str:
         return f"cuda/{torch.cuda.get_device_capability(self.device)}"
@@ -156,8 +209,8 @@ class CudaPages(Pages):
 
     def _enqueue(self, pages: list[int], blocks: list[memoryview], load: bool) -> None:
         for page, block in zip(pages, blocks, strict=True):
-            for view, span, shape in self._runs:
-                staged = torch.frombuffer(block[span], dtype=torch.uint8).view(shape)
+            for view, span, shape, part in self._pieces:
+                staged = torch.frombuffer(block[span], dtype=view.dtype).view(shape)[part]
                 target, source = (view[page], staged) if load else (staged, view[page])
                 target.copy_(source, non_blocking=True)
 
@@ -168,3 +221,16 @@ def pages_of(tensors: dict[str, Any], specs: dict[str, Any], page_count: int) ->
         detail = f"UltraKVConnector does not support K/V pages on {sorted(devices)}"
         raise RequestError("model_unsupported", detail)
     return (Pages if devices == {"cpu"} else CudaPages)(tensors, specs, page_count)
+
+
+def shared_allocations(client: Client) -> Any:
+    """A context in which vLLM's K/V buffers, which it creates as zeroed bytes, are allocated in shared memory."""
+
+    class Shared(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+        def __torch_function__(self, function: Any, _types: Any, arguments: Any = (), options: Any = None) -> Any:
+            options = options or {}
+            if function is torch.zeros and options.get("dtype") == torch.int8 and len(arguments) == 1 and isinstance(arguments[0], int):
+                return torch.frombuffer(client.buffer(arguments[0]), dtype=torch.int8)
+            return function(*arguments, **options)
+
+    return Shared()

@@ -1,40 +1,121 @@
-"""A real vLLM with so few pages and so small a step that concurrent prompts are chunked and preempted."""
+"""Real vLLM engines, each in a process of its own. They are forked from one that has imported vLLM, which takes longer than a start."""
 
+import contextlib
+import multiprocessing
+import os
+import random
+import signal
+from concurrent.futures import ProcessPoolExecutor
+from types import SimpleNamespace
+
+import cloudpickle
+import small_models
 import vllmlib
 
+os.environ |= {name: value for name, value in vllmlib.ENVIRONMENT.items() if name != "VLLM_CPU_KVCACHE_SPACE"} | {"OMP_NUM_THREADS": "1"}
+CONTEXT = multiprocessing.get_context("forkserver")
+CONTEXT.set_forkserver_preload(["vllm.entrypoints.llm", "vllm.v1.worker.cpu_worker", "vllm.v1.worker.cpu_model_runner"])
+
 BLOCK_TOKENS = 32
-SHARED = vllmlib.prompt(0, 70)
-# Each has 4 whole blocks and grows into a sixth. The first two share two blocks.
-PROMPTS = [SHARED + vllmlib.prompt(1, 86), SHARED + vllmlib.prompt(2, 85), vllmlib.prompt(3, 154), vllmlib.prompt(4, 153)]
+DEFAULTS = {
+    "dtype": "float32",
+    "enforce_eager": True,
+    "skip_tokenizer_init": True,
+    "max_model_len": 1024,
+    "max_num_seqs": 16,
+    "max_num_batched_tokens": 256,
+    "block_size": BLOCK_TOKENS,
+    "kv_cache_memory_bytes": 48 << 20,
+    "gpu_memory_utilization": 0.1,
+}
+current = SimpleNamespace(llm=None)
 
 
-def start(connector):
+def prompt(seed, length):
+    return random.Random(seed).choices(range(3, small_models.VOCABULARY), k=length)
+
+
+# So few pages and so small a step that these prompts are chunked and preempted. Each has 4 whole blocks and grows into a sixth.
+CROWDED = {"max_model_len": 256, "max_num_batched_tokens": 128, "num_gpu_blocks_override": 15}
+PROMPTS = [prompt(0, 70) + prompt(1, 86), prompt(0, 70) + prompt(2, 85), prompt(3, 154), prompt(4, 153)]
+
+
+def start(model, connector=None, **options):
     from vllm import LLM
+    from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
+    from vllm.model_executor.models import registry
+    from vllm.platforms.cpu import CpuPlatform
 
-    return LLM(
-        vllmlib.MODEL,
-        dtype="float32",
-        enforce_eager=True,
-        max_model_len=256,
-        max_num_seqs=8,
-        block_size=BLOCK_TOKENS,
-        max_num_batched_tokens=128,
-        num_gpu_blocks_override=15,
-        enable_prefix_caching=True,
-        kv_transfer_config=connector,
-    )
+    def configure(config, original=CpuPlatform.check_and_update_config):
+        """The CPU platform would turn asynchronous scheduling off, and import vLLM again in each worker."""
+        original(config)
+        config.scheduler_config.async_scheduling = options.get("async_scheduling", False)
+        os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+
+    CpuPlatform.check_and_update_config = staticmethod(configure)
+    registry._run_in_subprocess = lambda inspect: inspect()
+    # It asks for a state from within a step, which the CPU's kernel cannot give.
+    MambaMixer2.get_kv_cache_spec = super(MambaMixer2, MambaMixer2).get_kv_cache_spec
+    current.llm = LLM(str(model), **DEFAULTS | options | ({"kv_transfer_config": connector} if connector else {}))
 
 
-def generate(llm, prompts, **fields):
-    """Returns each prompt's output, after the saves have ended."""
+def generate(llm, prompts, tokens=14, adapter=None, parameters=None, drain=True, **fields):
+    """Each prompt's tokens, their log-probability and the cached tokens; with `drain`, after the saves have ended."""
     from vllm import SamplingParams
+    from vllm.lora.request import LoRARequest
 
+    sampling = SamplingParams(max_tokens=tokens, temperature=0, ignore_eos=True, logprobs=0, extra_args={"kv_transfer_params": parameters})
     requests = [{"prompt_token_ids": prompt, **fields} for prompt in prompts]
-    outputs = llm.generate(requests, SamplingParams(max_tokens=14, temperature=0, ignore_eos=True, logprobs=0), use_tqdm=False)
-    while scheduler(llm).has_requests():
+    outputs = llm.generate(requests, sampling, use_tqdm=False, lora_request=adapter and LoRARequest(**adapter))
+    while drain and scheduler(llm).has_requests():
         llm.llm_engine.step()
-    return outputs
+    return SimpleNamespace(
+        tokens=[list(output.outputs[0].token_ids) for output in outputs],
+        logprobs=[output.outputs[0].cumulative_logprob for output in outputs],
+        cached=[output.num_cached_tokens for output in outputs],
+    )
 
 
 def scheduler(llm):
     return llm.llm_engine.engine_core.engine_core.scheduler
+
+
+def call(pickled):
+    return cloudpickle.loads(pickled)(current.llm)
+
+
+class Engine:
+    """Without a model, it is only a process that has torch."""
+
+    def __init__(self, model=None, connector=None, **options):
+        self.pool = ProcessPoolExecutor(1, CONTEXT, os.setsid)
+        self.pid = self.run(lambda _: os.getpid())
+        try:
+            if model:
+                self.run(lambda _: start(model, connector, **options))
+        except BaseException:
+            self.__exit__()
+            raise
+
+    def run(self, function):
+        """Calls `function(llm)` there."""
+        return self.pool.submit(call, cloudpickle.dumps(function)).result(600)
+
+    def generate(self, prompts, **options):
+        return self.run(lambda llm: generate(llm, prompts, **options))
+
+    def reset(self):
+        assert self.run(lambda llm: llm.reset_prefix_cache())
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self.pool.shutdown()
+
+
+def write_model(kind, folder, seed=0):
+    with Engine() as process:
+        return process.run(lambda _: small_models.write_model(kind, folder, seed))

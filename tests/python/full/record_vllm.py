@@ -1,21 +1,19 @@
 """Records ../vllm_calls.jsonl from real vLLM. Run it after a change of vLLM, or of the results that the connector gives it."""
 
 import json
-import os
 import pathlib
 import sys
+import tempfile
 
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path += [str(HERE.parent), str(HERE.parents[1] / "show")]
 
 import clientlib  # noqa: E402
 import engine  # noqa: E402
+import small_models  # noqa: E402
+import vllm  # noqa: E402
 import vllm_calls  # noqa: E402
 import vllmlib  # noqa: E402
-
-os.environ |= vllmlib.ENVIRONMENT
-
-import vllm  # noqa: E402
 from ultrakv.vllm import UltraKVConnector  # noqa: E402
 
 lines, requests, fields, faults = [], {}, {}, []
@@ -33,19 +31,26 @@ def changes(request):
     return [name, changed]
 
 
+def scheduled(output):
+    running, tables = output.scheduled_cached_reqs, output.kv_connector_block_state.get_block_ids
+    new_pages = zip(running.req_ids, running.new_block_ids, strict=True)
+    return [
+        [[changes(requests[name]), tokens, tables(name)[0]] for name, tokens in output.num_scheduled_tokens.items()],
+        {name: pages for name, pages in new_pages if pages and name not in running.resumed_req_ids},
+    ]
+
+
 ARGUMENTS = {
+    "on_new_request": lambda request: [changes(request)],
     "get_num_new_matched_tokens": lambda request, tokens: [changes(request), tokens],
     "update_state_after_alloc": lambda request, blocks, tokens: [changes(request), blocks.get_block_ids()[0], tokens],
-    "build_connector_meta": lambda output: [
-        [changes(requests[name]), tokens, output.kv_connector_block_state.get_block_ids(name)[0]]
-        for name, tokens in output.num_scheduled_tokens.items()
-    ],
-    "request_finished": lambda request, pages: [changes(request), pages],
-    "update_connector_output": lambda _: [],
+    "build_connector_meta": scheduled,
+    "request_finished_all_groups": lambda request, pages: [changes(request), pages],
+    "update_connector_output": lambda output: [sorted(output.finished_recving or ())],
     "bind_connector_metadata": lambda _: [],
     "start_load_kv": lambda _: [None],
     "wait_for_save": list,
-    "get_finished": lambda ids: [sorted(ids)],
+    "get_transfer_results": lambda ids: [sorted(ids)],
     "get_block_ids_with_load_errors": list,
     "build_connector_worker_meta": list,
 }
@@ -60,8 +65,8 @@ class Recorder(UltraKVConnector):
             {
                 "vllm": vllm.__version__,
                 "pages": self._kv_cache_config.num_blocks,
-                "block_tokens": self._block_tokens,
-                "page_bytes": next(iter(self._specs.values())).page_size_bytes,
+                "block_tokens": self._parts.block_tokens,
+                "page_bytes": self._kv_cache_config.kv_cache_groups[0].kv_cache_spec.page_size_bytes,
                 "storage_bytes": storage.nbytes(),
                 "shape": list(first.shape),
                 "strides": first.stride(),
@@ -96,15 +101,22 @@ def main():
         clientlib.kill(started[0])
         started.append(clientlib.start_node(binary, http=started[0].http))
 
-    try:
-        llm = engine.start(vllmlib.connector(clientlib.url(started[0]), "Recorder", "__main__"))
-        engine.generate(llm, engine.PROMPTS)
+    def reset():
         assert llm.reset_prefix_cache()
+        lines[-1].append(["reset_prefix_cache", [], None])
+
+    folder = tempfile.TemporaryDirectory()
+    try:
+        connector = vllmlib.connector(clientlib.url(started[0]), "Recorder", "__main__")
+        engine.start(small_models.write_model("llama", folder.name), connector, **engine.CROWDED)
+        llm = engine.current.llm
+        engine.generate(llm, engine.PROMPTS)
+        reset()
         engine.generate(llm, engine.PROMPTS[:1])
         engine.generate(llm, engine.PROMPTS[1:3])
         faults.append(lose_cache)
         for _ in range(2):
-            assert llm.reset_prefix_cache()
+            reset()
             engine.generate(llm, engine.PROMPTS[3:])
     finally:
         for node in started:

@@ -1,14 +1,19 @@
 """The HiCache backend, created by SGLang's own factory, on SGLang's own host pool. The device pool is on the CPU and unused."""
 
 import itertools
+import sys
+from types import SimpleNamespace
 
 import clientlib
 import pytest
 import torch
+from sglang.srt import runtime_context
 from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, HiCacheStorageExtraInfo
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, HiCacheStorageExtraInfo, PoolHitPolicy, PoolName, PoolTransfer
+from sglang.srt.mem_cache.hybrid_cache import hybrid_cache_controller as hybrid
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
+from ultrakv import _sglang_weights
 
 PAGE, PAGES, LAYERS, HEADS, HEAD_SIZE = 4, 16, 3, 2, 8
 BACKEND = {"backend_name": "ultrakv", "module_path": "ultrakv.sglang", "class_name": "UltraKVStorage"}
@@ -97,3 +102,60 @@ def test_a_dead_cache_is_a_miss(start, own_node):
 def test_a_misspelt_option_is_named(start):
     with pytest.raises(ValueError, match="tokn"):
         start(tokn="secret")
+
+
+def controller_of(backend):
+    """SGLang's controller without its threads and device pool, which need a GPU."""
+    controller = hybrid.HybridCacheController.__new__(hybrid.HybridCacheController)
+    vars(controller).update(storage_backend=backend, storage_config=backend._config, page_size=PAGE)
+    controller.page_set_func = controller._page_set_zero_copy
+    return controller
+
+
+@pytest.mark.parametrize("prefix", [[], None])
+@pytest.mark.parametrize("has_window", [False, True])
+def test_a_restarted_controller_finds_what_another_wrote(start, monkeypatch, prefix, has_window):
+    (writer, _), (reader, _), keys = start(interface_v1=1), start(interface_v1=1), new_keys(8)
+    source, target = host_pool("page_first"), host_pool("page_first")
+    writer.register_mem_host_pool_v2(source, PoolName.SWA)
+    reader.register_mem_host_pool_v2(target, PoolName.SWA)
+    # SGLang compiles its hash function at first use.
+    monkeypatch.setattr(hybrid, "get_storage_hash_str", lambda tokens, *_, **__: keys[: len(tokens) // PAGE])
+
+    def window(*pages):
+        return [PoolTransfer(PoolName.SWA, indices(*pages), keys=keys[4:6], hit_policy=PoolHitPolicy.TRAILING_PAGES)] * has_window
+
+    def found(pages):
+        query = hybrid.PrefetchOperation(SimpleNamespace(rid="request"), [0] * pages * PAGE, None, prefix, pool_transfers=window(0, 0))
+        return controller_of(reader)._storage_hit_query(query)[1] // PAGE
+
+    backup = hybrid.StorageOperation(indices(*range(6)), [0] * 6 * PAGE, None, keys[:6], prefix, pool_transfers=window(3, 1))
+    controller_of(writer)._page_backup_with_stable_layout(backup)
+    assert (found(8), found(5)) == (6, 0 if has_window else 5)
+    if has_window:
+        ((extra_info, transfers),) = hybrid._trailing_chain_groups(prefix, keys[:6], window(7, 9))
+        assert reader.batch_get_v2(transfers, extra_info) == {PoolName.SWA: [True, True]}
+        assert torch.equal(contents(target, 7, 9), contents(source, 3, 1))
+
+
+def test_a_server_shares_by_the_contents_of_its_files_and_not_after_an_update(start, monkeypatch, tmp_path, request):
+    class WeightUpdater:
+        def update_weights_from_tensor(self):
+            return "updated"
+
+    monkeypatch.setitem(sys.modules, _sglang_weights._UPDATER, SimpleNamespace(WeightUpdater=WeightUpdater))
+    monkeypatch.setattr("psutil.Process.create_time", lambda _: float("inf"))
+    _sglang_weights._watch_updates.cache_clear()
+    request.addfinalizer(_sglang_weights._watch_updates.cache_clear)
+
+    def server(folder, weights):
+        (tmp_path / folder).mkdir(exist_ok=True)
+        (tmp_path / folder / "model.safetensors").write_bytes(weights)
+        with runtime_context.get_context().override_server_args(model_path=str(tmp_path / folder)):
+            return start()
+
+    (backend, pool), (key, later) = server("a", b"one"), new_keys(2)
+    assert backend.set(key, contents(pool, 1))
+    assert server("b", b"one")[0].exists(key) and not server("a", b"two")[0].exists(key)
+    assert WeightUpdater().update_weights_from_tensor() == "updated"
+    assert not backend.exists(key) and not backend.set(later, contents(pool, 1))

@@ -1,5 +1,7 @@
 """torch tensors as buffers, the Transformers integration, and the torch half of the connector's GPU path."""
 
+from types import SimpleNamespace
+
 import clientlib
 import pytest
 import torch
@@ -58,8 +60,6 @@ def test_sliding_windows_and_batches_are_refused(node, connect):
 
 def test_the_gpu_paths_views_copy_the_same_bytes_as_the_cpu_paths():
     """On CPU tensors: streams and pinning need a GPU."""
-    from types import SimpleNamespace
-
     from ultrakv.vllm._pages import CudaPages, Pages
 
     # Token-major, with each of the scheduler's 4 pages split into two rows.
@@ -73,3 +73,35 @@ def test_the_gpu_paths_views_copy_the_same_bytes_as_the_cpu_paths():
     assert on_gpu == on_cpu == memory[:, 2:4].numpy().tobytes()
     pages._enqueue([3], [on_gpu], load=True)
     assert torch.equal(memory[:, 6:8], memory[:, 2:4])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_declared_blocks_have_the_keys_and_values_that_the_kernels_were_given(dtype):
+    from ultrakv.vllm._pages import CudaPages, Pages
+    from vllm import _custom_ops
+
+    # Three layers of two pages, with 2 heads of 64 and 32 tokens.
+    numbers, memory = torch.randn(3, 2, 32, 2, 64).to(dtype), torch.zeros(3, 2, 2, 32, 128, dtype=dtype)
+    for (keys, values), layer in zip(numbers, memory, strict=True):
+        _custom_ops.cpu_attn_reshape_and_cache(keys, values, *layer.view(2, 2, 64, 64).chunk(2, dim=2), torch.arange(32, 64), "vec")
+    specs = dict.fromkeys("abc", SimpleNamespace(page_size_bytes=memory[0, 0].nbytes))
+    on_cpu, on_gpu = memoryview(bytearray(numbers.nbytes)), memoryview(bytearray(numbers.nbytes))
+    Pages(dict(zip("abc", memory, strict=True)), specs, 2).declared(has_transposed_keys=True).copy([1], [on_cpu], None, load=False)
+    token_major = torch.cat(numbers.unbind(1), dim=-1)[:, None].transpose(2, 3)
+    CudaPages(dict(zip("abc", token_major, strict=True)), specs, 1).declared(has_transposed_keys=False)._enqueue([0], [on_gpu], load=False)
+    assert on_cpu == on_gpu == numbers.transpose(2, 3).contiguous().view(torch.uint8).numpy().tobytes()
+
+
+def test_only_equal_weights_share_blocks_also_after_training(node, connect):
+    def cache_of(seed):
+        torch.manual_seed(seed)
+        model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**SHAPE)).eval()
+        return model, PrefixCache(connect(node), model, "one name", block_tokens=16)
+
+    (model, prefix), prompt = cache_of(1), torch.randint(99, (1, 40))
+    past = model(prompt, past_key_values=prefix.restore(prompt)).past_key_values
+    assert prefix.save(prompt, past) == 32
+    assert [cache_of(seed)[1].restore(prompt).get_seq_length() for seed in (1, 2)] == [32, 0]
+    with torch.no_grad():
+        model.model.layers[0].self_attn.k_proj.weight[1, 1] += 1
+    assert prefix.restore(prompt).get_seq_length() == prefix.save(prompt, past) == 0

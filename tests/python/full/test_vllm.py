@@ -1,70 +1,152 @@
-"""Real vLLM gives the same tokens with the connector as without a cache. Each engine runs in a process of its own."""
+"""The connector among real vLLM's other features: preemption, pauses, other connectors, a prefiller, codecs, metrics and events."""
 
-import multiprocessing
 import os
 import signal
-from concurrent.futures import ProcessPoolExecutor
 
 import clientlib
 import engine
 import pytest
 import vllmlib
+from engine import Engine, generate, prompt, scheduler, write_model
+
+PROMPTS = [prompt(1, 300)]
 
 
-def results(outputs):
-    completions = [output.outputs[0] for output in outputs]
-    return {
-        "tokens": [list(completion.token_ids) for completion in completions],
-        "logprobs": [completion.cumulative_logprob for completion in completions],
-        "cached": [output.num_cached_tokens for output in outputs],
-    }
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return write_model("llama", tmp_path_factory.mktemp("model"))
 
 
-def first_engine(url):
-    llm = engine.start(vllmlib.connector(url))
-    # A salt of its own keeps each prompt out of both caches.
-    alone = results([engine.generate(llm, [prompt], cache_salt=f"salt {at}")[0] for at, prompt in enumerate(engine.PROMPTS)])
-    scheduler, preempted = engine.scheduler(llm), []
-    preempt = scheduler._preempt_request
-    scheduler._preempt_request = lambda *arguments, **options: preempted.append(preempt(*arguments, **options))
-    together = results(engine.generate(llm, engine.PROMPTS))
-    return alone, together, len(preempted)
+@pytest.fixture(scope="module")
+def alone(model):
+    with Engine(model) as alone:
+        yield alone
 
 
-def restarted_engine(url, pids):
-    llm = engine.start(vllmlib.connector(url))
-    runs = {"restarted": results(engine.generate(llm, engine.PROMPTS))}
-    assert llm.reset_prefix_cache()
-    connector = engine.scheduler(llm).connector
-    allocated = connector.update_state_after_alloc
-
-    def pause_before_the_load(*arguments):
-        allocated(*arguments)
-        for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
-
-    connector.update_state_after_alloc = pause_before_the_load
-    try:
-        runs["paused"] = results(engine.generate(llm, engine.PROMPTS))
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGKILL)
-    assert engine.scheduler(llm).kv_cache_manager.usage == 0
-    return runs
+def connector(node, **options):
+    return vllmlib.connector(clientlib.url(node), **{"lookup_timeout": 30} | options)
 
 
-def in_a_process(function, *arguments):
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        return pool.submit(function, *arguments).result()
+def signal_before_the_load(llm, pids, number):
+    allocated = scheduler(llm).connector.update_state_after_alloc
+
+    def interrupted(request, blocks, tokens):
+        allocated(request, blocks, tokens)
+        while tokens and pids:
+            os.kill(pids.pop(), number)
+
+    scheduler(llm).connector.update_state_after_alloc = interrupted
 
 
-def test_the_same_tokens_with_preemption_after_a_restart_and_with_paused_nodes(cluster, monkeypatch):
-    for name, value in vllmlib.ENVIRONMENT.items():
-        monkeypatch.setenv(name, value)
-    alone, together, preemptions = in_a_process(first_engine, clientlib.url(cluster.nodes[0]))
-    runs = in_a_process(restarted_engine, clientlib.url(cluster.nodes[1]), [node.process.pid for node in cluster.nodes])
-    assert alone["cached"] == [0] * 4 and preemptions > 0
-    assert runs["restarted"]["cached"] == [4 * engine.BLOCK_TOKENS] * 4
-    for run in (together, *runs.values()):
-        assert run["tokens"] == alone["tokens"]
-        assert run["logprobs"] == pytest.approx(alone["logprobs"], abs=1e-2)
+@pytest.mark.parametrize("share_pages", [False, True])
+def test_the_same_tokens_with_preemption_after_a_restart_and_with_a_paused_node(own_node, model, alone, share_pages):
+    expected, pid = alone.generate(engine.PROMPTS), own_node.process.pid
+    with Engine(model, connector(own_node), disable_log_stats=False, **engine.CROWDED) as first:
+        runs = [first.generate(engine.PROMPTS)]
+        assert first.run(counters)["vllm:num_preemptions"] > 0
+    with Engine(model, connector(own_node, share_pages=share_pages, lookup_timeout=2, timeout=3), **engine.CROWDED) as second:
+        runs.append(second.generate(engine.PROMPTS))
+        assert runs[-1].cached == [4 * engine.BLOCK_TOKENS] * 4
+        assert second.run(has_shared_pages) == share_pages
+        second.reset()
+        second.run(lambda llm: signal_before_the_load(llm, [pid], signal.SIGSTOP))
+        runs.append(second.generate(engine.PROMPTS))
+        clientlib.kill(own_node)
+        assert second.run(lambda llm: scheduler(llm).kv_cache_manager.usage) == 0
+    for run in runs:
+        assert run.tokens == expected.tokens and run.logprobs == pytest.approx(expected.logprobs, abs=1e-2)
+
+
+def has_shared_pages(_):
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+    return get_kv_transfer_group()._worker._shard.groups[0].shared([1]) is not None
+
+
+def counters(llm):
+    return {metric.name: metric.value for metric in llm.get_metrics() if hasattr(metric, "value")}
+
+
+@pytest.mark.parametrize("family", ["llama", "gemma3_text"])
+def test_concurrent_requests_load_their_prefix_once_and_a_failed_load_is_recomputed(own_node, tmp_path, family):
+    prompts, pid = [prompt(1, 512) + prompt(seed, 20) for seed in range(2, 10)], own_node.process.pid
+    with Engine(write_model(family, tmp_path), connector(own_node), disable_log_stats=False) as served:
+        expected = served.generate(prompts, tokens=4).tokens
+        served.reset()
+        result, counted = served.generate(prompts, tokens=4), served.run(counters)
+        assert (result.tokens, result.cached) == (expected, [512] * 8)
+        assert (counted["vllm:ultrakv_loads"], counted["vllm:ultrakv_hit_tokens"]) == (1, 512)
+        assert counted["vllm:ultrakv_load_bytes"] == counted["vllm:ultrakv_save_bytes"] > 0
+        served.reset()
+        served.run(lambda llm: signal_before_the_load(llm, [pid], signal.SIGKILL))
+        assert served.generate(prompts, tokens=4).tokens == expected
+        assert served.run(counters)["vllm:ultrakv_load_failures"] > 0
+
+
+def test_sleep_and_a_reset_succeed_while_a_save_is_stuck(own_node, model, alone):
+    with Engine(model, connector(own_node, lookup_timeout=1)) as served:
+        served.generate([prompt(2, 100)])
+        with clientlib.paused(own_node):
+            served.generate([prompt(3, 20)], tokens=50, drain=False)
+            assert served.run(lambda llm: scheduler(llm).connector.has_pending_push_work())
+            served.run(lambda llm: (llm.sleep(), llm.wake_up()))
+        assert served.generate(PROMPTS).tokens == alone.generate(PROMPTS).tokens
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_beside_another_connector(own_node, model, alone, order):
+    children = [connector(own_node), vllmlib.connector("", "Other", "other_connector")][::order]
+    both = {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"connectors": children}}
+    expected, pid = alone.generate(PROMPTS).tokens, own_node.process.pid
+    with Engine(model, both, disable_log_stats=False) as served:
+        served.generate(PROMPTS, parameters={"broken_tokens": 128})
+        for cached in (0, 288):
+            served.reset()
+            result = served.generate(PROMPTS)
+            assert (result.tokens, result.cached) == (expected, [cached])
+        assert served.run(counters)["vllm:ultrakv_hit_tokens"] == 288
+        served.reset()
+        served.run(lambda llm: signal_before_the_load(llm, [pid], signal.SIGKILL))
+        assert served.generate(PROMPTS).tokens == expected
+
+
+@pytest.mark.parametrize(("role", "parameters"), [("kv_producer", None), ("kv_both", {"do_remote_decode": True})])
+def test_a_prefiller_answers_only_when_the_decoder_can_load_everything(own_node, model, role, parameters):
+    def prefill_and_stop(llm):
+        generate(llm, [prompt(1, 1000)], tokens=1, parameters=parameters, drain=False)
+        os._exit(0)
+
+    with Engine(model, connector(own_node) | {"kv_role": role}) as prefiller, pytest.raises(RuntimeError, match="terminated abruptly"):
+        prefiller.run(prefill_and_stop)
+    with Engine(model, connector(own_node) | {"kv_role": "kv_consumer"}) as decoder:
+        assert decoder.generate([prompt(1, 1000)]).cached == [992]
+
+
+def test_stored_blocks_are_announced_as_vllm_announces_its_own(own_node, model):
+    def events(llm):
+        batches = []
+        scheduler(llm).kv_event_publisher.publish = batches.append
+        generate(llm, PROMPTS, cache_salt="salt")
+        fields = ("block_hashes", "parent_block_hash", "token_ids", "extra_keys", "block_size", "group_idx", "kv_cache_spec_kind")
+        return [(event.medium, [getattr(event, field) for field in fields]) for batch in batches for event in batch.events]
+
+    with Engine(model, connector(own_node), kv_events_config=events_config()) as served:
+        published = served.run(events)
+    ours, theirs = ([fields for medium, fields in published if medium == wanted] for wanted in ("STORAGE", "GPU"))
+    assert ours == theirs and len(ours) == 2
+
+
+def events_config():
+    from vllm.config import KVEventsConfig
+
+    return KVEventsConfig(enable_kv_cache_events=True, publisher="null")
+
+
+def test_a_service_that_compresses_gets_declared_blocks_and_the_same_tokens(binary, model):
+    settings = {"cache": {"strategy": "compressed"}}
+    with clientlib.start_node(binary, settings) as node, Engine(model, connector(node)) as served:
+        expected = served.generate(PROMPTS)
+        served.reset()
+        result = served.generate(PROMPTS)
+        assert (result.tokens, result.cached) == (expected.tokens, [288])
+        assert served.run(lambda llm: scheduler(llm).connector._scheduler._lookups._names[0][0].chains[0].layout.heads) == 2

@@ -1,0 +1,157 @@
+"""Follows which weights a vLLM worker computes with. vLLM tells a connector nothing of them, so this wraps the methods that change them."""
+
+# mypy: disable-error-code="import-not-found"
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from vllm.lora.utils import get_adapter_absolute_path
+
+from .._checkpoint import Checkpoint
+from .._hooks import tensor_digest, wrap
+from ..errors import RequestError
+from ._config import draft_config
+from ._messages import adapter_id
+
+logger = logging.getLogger("vllm.ultrakv")
+
+# Beyond this, adapters that vLLM has unloaded are forgotten.
+_ADAPTERS_MAX = 4096
+
+
+class Identity(NamedTuple):
+    """The files of the weights, none if they are unknown, and the first step that ran with them."""
+
+    checkpoints: tuple[Checkpoint, ...]
+    since: int
+    settings: Any = None
+
+
+def _adapter_files(adapter: Any) -> Checkpoint:
+    return Checkpoint(adapter.lora_path, logger)
+
+
+class Weights:
+    """Only the worker's main thread uses it."""
+
+    def __init__(self, worker: Any, revision: str | None) -> None:
+        self._worker, runner, config = worker, worker.model_runner, worker.vllm_config
+        # The step that runs now or next.
+        self.step = 0
+        # vLLM's instance id is the time at which it created its configuration.
+        started_ns = int(str(config.instance_id).partition("_")[0])
+        self._draft = tuple(self._checkpoint(draft, started_ns, revision) for draft in [draft_config(config)] if draft)
+        self._base = Identity((self._checkpoint(config.model_config, started_ns, revision), *self._draft), 0)
+        self._sample = self._sampled()
+        self.may_have_changed = False
+        # What the last call of the model's `load_weights` returned: the names of the parameters that it set, if it tells them.
+        self._loaded: Any = None
+        self._adapters: dict[int, Identity] = {}
+        self._forgotten_at = 0
+        self._manager: Any = getattr(runner, "lora_manager", None)
+        if not hasattr(runner, "reload_weights") or (self._manager and not hasattr(self._manager, "_load_adapter")):
+            raise RequestError("model_unsupported", "with this version of vLLM, UltraKVConnector would miss changes of the weights")
+        wrap(self._manager, "_load_adapter", self._load_adapter)
+        wrap(runner, "reload_weights", self._reload)
+        wrap(worker, "apply_model", self._apply)
+        wrap(worker, "sleep", self._sleep)
+        for model in (worker.get_model(), worker.get_draft_model() if self._draft else None):
+            wrap(model, "load_weights", self._update)
+        for name in ("start_weight_update", "start_draft_weight_update", "update_weights", "reset_weights", "load_model"):
+            wrap(worker, name, self._update)
+
+    def identity(self, adapter: Any) -> Identity:
+        if adapter is None or not self._base.checkpoints:
+            return self._base
+        # vLLM reads an adapter's files only if it does not have the adapter's id, or is asked to.
+        own = self._adapters.get(adapter_id(adapter)) if adapter_id(adapter) in self._manager.list_adapters() else self._note(adapter)
+        if own is None or not own.checkpoints or (adapter.load_inplace and own.checkpoints[0].files != _adapter_files(adapter).files):
+            return Identity((), 0)
+        lora = self._worker.vllm_config.lora_config
+        settings = [getattr(lora, name, None) for name in ("lora_dtype", "target_modules", "enable_tower_connector_lora")]
+        return Identity(self._base.checkpoints + own.checkpoints, max(self._base.since, own.since), settings)
+
+    def verify(self) -> None:
+        """Notices parameters that were written to directly, if they `may_have_changed`."""
+        is_due, self.may_have_changed = self.may_have_changed, False
+        if is_due and self._base.checkpoints and self._sampled() != self._sample:
+            self._lose("parameters were changed in place")
+
+    def _sampled(self) -> str:
+        # Subclasses for packed weights may not support slicing.
+        plain = (p for p in self._worker.get_model().parameters() if type(p.data) is torch.Tensor and not p.is_meta)
+        return tensor_digest(plain, is_sampled=True)
+
+    def _checkpoint(self, model: Any, loaded_ns: int, fallback: str | None) -> Checkpoint:
+        load = self._worker.vllm_config.load_config
+        has_others = getattr(self._worker.get_model(), "secondary_weights", None)
+        return Checkpoint(
+            model.model_weights or model.model,
+            logger,
+            load_format=f"{load.load_format} with secondary weights" if has_others else load.load_format,
+            revision=getattr(model.revision, "resolved", model.revision),
+            cache_dir=load.download_dir,
+            loaded_ns=loaded_ns,
+            fallback=fallback,
+        ).start()
+
+    def _lose(self, cause: str) -> None:
+        if self._base.checkpoints:
+            logger.warning("UltraKV caches nothing until the weights are reloaded from files: %s", cause)
+        self._base = Identity((), self.step)
+
+    def _update(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self._lose(f"{method.__name__} replaced them with weights of unknown origin")
+        self._loaded = method(*arguments, **options)
+        return self._loaded
+
+    def _apply(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self.may_have_changed = True
+        return method(*arguments, **options)
+
+    def _sleep(self, method: Callable[..., Any], level: int = 1) -> Any:
+        if level > 1:
+            self._lose("sleep at level 2 discarded them")
+        return method(level)
+
+    def _reload(self, method: Callable[..., Any], weights_iterator: Any = None, *arguments: Any, **options: Any) -> Any:
+        if weights_iterator is not None:
+            return self._update(method, weights_iterator, *arguments, **options)
+        self._base, self._loaded, began_ns = Identity((), self.step), None, time.time_ns()
+        result = method(None, *arguments, **options)
+        model = self._worker.vllm_config.model_config
+        self._base, self._sample = Identity((self._checkpoint(model, began_ns, None), *self._draft), self.step), self._sampled()
+        # Quantization adds parameters that no file has.
+        if self._loaded is not None and model.quantization is None:
+            names = [name for name, _ in self._worker.get_model().named_parameters()]
+            if any(name not in self._loaded and name.replace(".base_layer.", ".") not in self._loaded for name in names):
+                self._lose(f"{model.model} has only some of them")
+        return result
+
+    def _note(self, adapter: Any) -> Identity:
+        """Records the adapter's files as they are now."""
+        now, known = _adapter_files(adapter), self._adapters.get(adapter_id(adapter))
+        if known is None and len(self._adapters) >= _ADAPTERS_MAX:
+            self._adapters = {number: self._adapters[number] for number in self._manager.list_adapters() & self._adapters.keys()}
+            self._forgotten_at = self.step
+        if known is None or [checkpoint.files for checkpoint in known.checkpoints] != [now.files]:
+            # An adapter without files has computed nothing: it is not downloaded yet.
+            is_new = known is None or (known.since == 0 and [checkpoint.files for checkpoint in known.checkpoints] == [{}])
+            known = self._adapters[adapter_id(adapter)] = Identity((now.start(),), self._forgotten_at if is_new else self.step)
+        return known
+
+    def _load_adapter(self, method: Callable[[Any], Any], adapter: Any) -> Any:
+        get_adapter_absolute_path(adapter.lora_path)  # Downloads it, if it is on a hub.
+        before, is_known = self._note(adapter), False
+        try:
+            loaded = method(adapter)
+            is_known = self._note(adapter) is before
+            return loaded
+        finally:
+            if not is_known:
+                logger.warning("UltraKV caches nothing for %s: it failed to load, or its files changed meanwhile", adapter.lora_name)
+                self._adapters[adapter_id(adapter)] = Identity((), self.step)

@@ -1,0 +1,81 @@
+"""Writes small models with random weights. These are large enough, and states fade slowly enough, that a wrong page changes the tokens."""
+
+import json
+
+VOCABULARY = 640
+SIZES = {
+    "vocab_size": VOCABULARY,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "hidden_size": 128,
+    "intermediate_size": 192,
+    "max_position_embeddings": 8192,
+    "initializer_range": 0.12,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+    "pad_token_id": 0,
+}
+
+
+def alternating(other, full="full_attention"):
+    return {"layer_types": [other, full, other, full]}
+
+
+def prefixed(prefix, **settings):
+    return {f"{prefix}_{name}": value for name, value in settings.items()}
+
+
+WINDOWS = alternating("sliding_attention") | {"sliding_window": 80, "head_dim": 32}
+# vLLM's CPU kernels take only these sizes of linear heads and of MLA's latent.
+LINEAR = alternating("linear_attention") | prefixed("linear", key_head_dim=128, value_head_dim=128, num_key_heads=2, num_value_heads=2)
+LATENT = {"kv_lora_rank": 512, "qk_rope_head_dim": 64, "qk_nope_head_dim": 128, "v_head_dim": 128, "q_lora_rank": 32}
+EXPERTS = {"num_experts_per_tok": 2, "moe_intermediate_size": 64}
+MAMBA = alternating("mamba", "attention") | prefixed("mamba", n_heads=8, d_head=32, d_state=16, chunk_size=32)
+# By Transformers' model type.
+SETTINGS = {
+    "llama": {"num_hidden_layers": 2},
+    "mistral": {"sliding_window": 80, "head_dim": 32},
+    "gemma3_text": WINDOWS | {"query_pre_attn_scalar": 32, "layer_types": ["sliding_attention"] * 3 + ["full_attention"]},
+    "gemma4_text": WINDOWS
+    | {"num_kv_shared_layers": 2, "global_head_dim": 64, "hidden_size_per_layer_input": 16, "vocab_size_per_layer_input": VOCABULARY},
+    "gpt_oss": WINDOWS | {"head_dim": 64, "num_local_experts": 4, "num_experts_per_tok": 2, "max_position_embeddings": 131072},
+    "qwen3_5_text": LINEAR | {"head_dim": 128},
+    "qwen3_next": LINEAR | EXPERTS | {"head_dim": 128, "num_experts": 4, "shared_expert_intermediate_size": 64},
+    "granitemoehybrid": MAMBA
+    | {"num_local_experts": 0, "shared_intermediate_size": 128, "position_embedding_type": "nope", "attention_multiplier": 0.2},
+    "lfm2": alternating("conv") | {"conv_dim": 128, "block_dim": 128, "block_auto_adjust_ff_dim": False},
+    "deepseek_v3": LATENT | EXPERTS | {"num_key_value_heads": 4, "first_k_dense_replace": 4, "n_group": 1, "topk_group": 1},
+}
+
+
+def write_model(kind, folder, seed=0):
+    import torch
+    import transformers
+
+    torch.manual_seed(seed)
+    config = transformers.AutoConfig.for_model(kind, **SIZES | SETTINGS[kind])
+    model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32).requires_grad_(False)
+    for name, tensor in model.named_parameters():
+        match name.split(".")[-2:]:
+            case [_, "A_log"]:
+                tensor.fill_(-7)
+            case ["mamba", "D" | "dt_bias"]:
+                tensor.fill_(0)
+            # A tied embedding of full size would predict the last token again.
+            case ["embed_tokens", _] if config.tie_word_embeddings:
+                tensor /= 10
+    model.save_pretrained(folder)
+    return folder
+
+
+def write_adapter(folder, seed):
+    """A LoRA adapter of the values of "llama"."""
+    import torch
+    from safetensors.torch import save_file
+
+    folder.mkdir(exist_ok=True)
+    (folder / "adapter_config.json").write_text(json.dumps({"r": 8, "lora_alpha": 16, "target_modules": ["v_proj"]}))
+    torch.manual_seed(seed)
+    name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
+    save_file({name.format("A"): torch.randn(8, 128) / 4, name.format("B"): torch.randn(64, 8) / 4}, folder / "adapter_model.safetensors")
