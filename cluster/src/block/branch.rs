@@ -346,7 +346,12 @@ impl Branch {
                 .parts
                 .cache
                 .peek(&self.domain, &addresses, deadline)
-                .await?;
+                .await
+                // The blocks are stored, and a repair makes the copies that are missing.
+                .unwrap_or_else(|_| {
+                    self.nodes.truncate(1);
+                    Vec::new()
+                });
             let copies = run.iter().zip(blocks).map_while(|(put, block)| {
                 block.map(|block| BlockPut {
                     header: block.header,
@@ -378,7 +383,8 @@ impl Branch {
         let (nodes, me) = (self.nodes.clone(), self.router.parts.me);
         let mut codes = self.write_all(&nodes, run, deadline).await;
         if self.nodes.is_empty() {
-            self.nodes = nodes.first().copied().into_iter().collect();
+            // The caller may try again.
+            self.nodes.clone_from(&nodes);
             if !nodes.contains(&me) && codes.iter().all(|code| *code == Code::Unsure) {
                 (self.nodes, self.first) = (vec![me], run.first().map(|put| put.address));
                 self.announce();

@@ -264,10 +264,9 @@ impl Inner {
     ) -> Option<ProbeResponse> {
         let clock = &self.parts.clock;
         let deadline = deadline.min(clock.deadline(PROBE_WITHIN));
-        let turnover = self
-            .own_load(domain, 0, deadline)
-            .await
-            .map_or(0.0, |load| load.turnover);
+        let capacity = self.parts.cache.capacity(domain, deadline).await.ok();
+        let loads = &self.parts.reports.loads;
+        let turnover = capacity.map_or(0.0, |it| loads.lock().own(domain, &it, 0).turnover);
         let request = ActionRequest {
             domain: domain.tag,
             act: BlockAction::Probe {
@@ -285,11 +284,12 @@ impl Inner {
         let response =
             response.filter(|it| it.held.0.len() == blocks.len() && it.load.turnover.is_finite());
         let load = response.as_ref().map(|response| response.load);
-        self.parts
-            .reports
-            .loads
-            .lock()
-            .record(node, domain, load, clock.now());
+        let mut loads = loads.lock();
+        // A node that gets all the writes is probed by no other.
+        if let Some((capacity, load)) = capacity.zip(load) {
+            loads.catch_up(domain, &capacity, load.turnover);
+        }
+        loads.record(node, domain, load, clock.now());
         response
     }
 }

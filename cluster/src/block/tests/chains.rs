@@ -103,6 +103,22 @@ async fn a_writer_fills_its_own_node_first_and_then_the_others() {
 }
 
 #[tokio::test]
+async fn a_new_node_that_gets_all_writes_shares_them_with_older_ones() {
+    let rig = Rig::with_blocks(options(), 1_024).await;
+    for at in [B, C] {
+        let (router, domain) = (&rig.members[at].router.inner, rig.domain(at, 1));
+        for _ in 0..100 {
+            let offered = router.own_load(&domain, u64::MAX, rig.deadline(at));
+            offered.await.unwrap();
+        }
+    }
+    let blocks = rig.store_prompts(40, Affinity::Node).await.concat();
+    for at in [B, C] {
+        assert!(rig.held(at, &blocks).await >= LENGTH, "{at}");
+    }
+}
+
+#[tokio::test]
 async fn every_node_sees_a_completed_store_before_the_directory_lists_it() {
     let rig = Rig::with_blocks(options(), 4_096).await;
     for member in &rig.members {
