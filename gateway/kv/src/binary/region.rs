@@ -1,7 +1,7 @@
 //! Memory that a client on this machine shares with the node.
 //!
-//! The client can change it at any time, so the node never forms a reference to it, and copies through raw pointers. Mapped pages
-//! count as resident in the node, so beyond a limit, regions that were never loaded into are read with the slower `pread`.
+//! The client can change it at any time, so the node never forms a reference to it, and copies through raw pointers. The pages
+//! are the client's, although those that the node has touched appear in its resident size too, as `RssShmem`.
 
 #![expect(
     unsafe_code,
@@ -11,8 +11,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
@@ -27,10 +26,7 @@ use crate::upload::Source;
 
 const REGION_BYTES_MAX: u64 = 64 << 30;
 const CONNECTION_REGIONS_MAX: usize = 64;
-/// Each costs a file descriptor, of those that the listeners leave free.
 const NODE_REGIONS_MAX: usize = 256;
-/// While all regions together are this small, they are mapped for stores too.
-const MAPPED_BYTES_MAX: usize = 128 << 20;
 /// What `statfs` reports for an ordinary memfd. A write to a hole in a file of huge pages can raise `SIGBUS`.
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
@@ -39,10 +35,7 @@ pub(super) type Segment = (usize, usize);
 
 /// A mapped memfd that cannot shrink.
 struct Region {
-    file: File,
     map: MmapRaw,
-    /// Whether its bytes are accessed through the mapping.
-    is_mapped: AtomicBool,
 }
 
 /// The regions of all connections by device, inode and size. Connections that register the same file share one mapping, and so
@@ -88,16 +81,7 @@ impl OpenRegions {
             .len(size)
             .map_raw(&file)
             .map_err(invalid)?;
-        let others: usize = open
-            .values()
-            .filter_map(Weak::upgrade)
-            .map(|it| it.map.len())
-            .sum();
-        let region = Arc::new(Region {
-            file,
-            map,
-            is_mapped: AtomicBool::new(others + size <= MAPPED_BYTES_MAX),
-        });
+        let region = Arc::new(Region { map });
         open.insert(identity, Arc::downgrade(&region));
         Ok(region)
     }
@@ -197,7 +181,6 @@ pub(super) struct Range<'a> {
 impl Range<'_> {
     /// Appends bytes, as far as they fit, and adds them to the checksum. See [`Checksum::copy_raw`] for `is_streamed`.
     pub(super) fn write(&mut self, mut bytes: &[u8], checksum: &mut Checksum, is_streamed: bool) {
-        self.region.is_mapped.store(true, Ordering::Relaxed);
         while !bytes.is_empty() {
             if self.position == self.end {
                 let Some((offset, length)) = self.segments.split_off_first() else {
@@ -226,11 +209,6 @@ impl Source for Range<'_> {
         let (start, length) = (self.position, buffer.len().min(self.end - self.position));
         let (buffer, _) = buffer.split_at_mut(length);
         self.position += length;
-        if !self.region.is_mapped.load(Ordering::Relaxed) {
-            let offset = u64::try_from(start).unwrap_or(u64::MAX);
-            let read = self.region.file.read_exact_at(buffer, offset);
-            return Poll::Ready(read.map(|()| length).map_err(invalid));
-        }
         // SAFETY: `start` is inside the mapping or at its end.
         let from = unsafe { self.region.map.as_ptr().add(start) };
         // SAFETY: as in `write`. If the client changes the bytes meanwhile, the copy is some mix of them, which is hashed only
@@ -240,9 +218,6 @@ impl Source for Range<'_> {
     }
 
     fn copy_at_once(&mut self, pages: &mut [u8], checksum: &mut Checksum) -> Option<usize> {
-        if !self.region.is_mapped.load(Ordering::Relaxed) {
-            return None;
-        }
         let length = pages.len().min(self.end - self.position);
         let from = self.region.map.as_ptr().wrapping_add(self.position);
         // SAFETY: as in `write`. If the client changes the bytes meanwhile, the checksum is still that of the copy.
