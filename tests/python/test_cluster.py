@@ -79,6 +79,22 @@ def test_a_chain_continues_where_it_is_whoever_extends_it(cluster, connect, load
     assert loaded(caches[0], keys) == len(keys) and len(loads) == 1
 
 
+def test_explain_names_the_holders_of_a_chain_and_of_its_head(binary, connect):
+    def admin(node, path):
+        return json.loads(node.get(path, "admin")[1])
+
+    def holdings(node):
+        (leaf, *_) = admin(node, "/v1/policy")["shards"][0]["next"]
+        return [part["blocks"] for part in admin(node, f"/v1/policy/explain?key={leaf['key']}")["chain"]]
+
+    with clientlib.start_cluster(binary, 3) as cluster:
+        cache, head = connect(cluster.nodes[0], transport="tcp").namespace("m"), chain(20)
+        for _ in range(24):
+            stored_chain(cache, 40, 16 * KIB, head)
+        for node in cluster.nodes:
+            clientlib.wait_until(lambda node=node: holdings(node) == [60, 20, 20], "the directory to list the heads")
+
+
 def test_a_transfer_in_parts_sends_the_keys_once_to_the_node_it_asks_and_once_to_the_holder(cluster, connect, loads):
     def keys_received():
         return {name: clientlib.metric(node, "ultrakv_binary_keys_total") for name, node in nodes_by_id.items()}
