@@ -50,6 +50,13 @@ def test_a_handle_stands_for_a_prefix_on_every_connection(guarded, raw, connect)
     assert cache.load([*keys[:2], branch], found := split(bytearray(3), 1)) == 3 and b"".join(found) == b"abc"
 
 
+@pytest.mark.parametrize("option", [{"keep": True}, {"start": 1}, {"count_as": "model"}, {"attachments": ["state"]}])
+def test_version_1_refuses_the_options_of_version_2(guarded, option):
+    with Raw(guarded) as raw:
+        raw.send(frame(LOCATE, request(chain(2), **option)))
+        assert json.loads(raw.response()[1])["status"] == 400
+
+
 def test_a_forged_or_foreign_handle_is_refused(guarded, raw):
     handle, _ = locate(raw, chain(2), keep=True)
     layout = {"dtype": "float16", "layers": 1, "heads": 1, "head_size": 1, "tokens": 1}

@@ -64,8 +64,13 @@ impl Options {
                 "salt must be at most {SALT_BYTES_MAX} bytes"
             )));
         }
-        if version == VERSION && (options.keep.is_some() || options.start.is_some()) {
-            return Err(invalid("keep and start need version 2 of the protocol"));
+        let has_handles = options.keep.is_some() || options.start.is_some();
+        if version == VERSION
+            && (has_handles || options.count_as.is_some() || !options.segments.is_empty())
+        {
+            return Err(invalid(
+                "keep, start, count_as and segments need version 2 of the protocol",
+            ));
         }
         if options.segments.len() > if kind == Kind::Load { SEGMENTS_MAX } else { 0 } {
             return Err(invalid(&format!(
