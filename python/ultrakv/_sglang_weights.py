@@ -63,7 +63,10 @@ class ServerWeights:
             return
         files = functools.partial(Checkpoint, logger=logger, loaded_ns=psutil.Process().create_time() * 1e9, fallback=revision)
         self._settings += [getattr(model, setting) for setting in _SETTINGS]
-        self._checkpoints = [files(model.model_path, load_format=model.load_format, revision=model.revision, cache_dir=model.download_dir)]
+        # The daemon of a weight cache may have read earlier files of the same path.
+        is_indirect = model.weight_cache_mode == "client" or model.modelopt_checkpoint_restore_path
+        load_format = "of a weight cache or a restored quantization" if is_indirect else model.load_format
+        self._checkpoints = [files(model.model_path, load_format=load_format, revision=model.revision, cache_dir=model.download_dir)]
         if path := draft.speculative_draft_model_path:
             self._checkpoints.append(files(path, revision=draft.speculative_draft_model_revision, cache_dir=model.download_dir))
         # These adapters keep their ids across restarts. One that is loaded later gets a random id, which is part of its keys.

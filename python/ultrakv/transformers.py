@@ -34,7 +34,7 @@ def _adapters(model: Any) -> list[Any]:
 
 def _state(model: Any) -> str:
     """A digest that is quick to compute, and changes with the weights."""
-    tensors = [tensor for tensor in model.state_dict().values() if not tensor.is_meta]
+    tensors = [tensor for tensor in model.state_dict().values() if torch.is_tensor(tensor) and not tensor.is_meta]
     versions = [(tensor.data_ptr(), tensor.is_inference() or tensor._version) for tensor in tensors]
     plain = (tensor for tensor in tensors if type(tensor) is torch.Tensor)
     return digest_of([versions, tensor_digest(plain, is_sampled=True), _adapters(model)])
@@ -55,7 +55,7 @@ class _Weights(threading.Thread):
         try:
             shapes = [(name, tensor.dtype, tensor.shape) for name, tensor in tensors.items()]
             facts = [without_origin(model.config.to_json_string()), _adapters(model), shapes, tensor_digest(tensors.values())]
-        except (RuntimeError, TypeError) as error:
+        except (AttributeError, RuntimeError, TypeError) as error:
             logger.warning("nothing is cached, because the weights cannot be read: %s", error)
             return
         self.has_changed = _state(model) != self.state
@@ -67,12 +67,16 @@ class _Restored(DynamicCache):  # type: ignore[misc]
 
     weights: str | None = None
     model: weakref.ref[Any] | None = None
+    # As they were in the first step. They can be switched for a step and back, so every step checks them.
+    adapters: str | None = None
 
-    def update(self, *arguments: Any, **options: Any) -> Any:
-        if (model := self.model and self.model()) is not None and _state(model) != self.weights:
-            self.weights = None
-        self.model = None
-        return super().update(*arguments, **options)
+    def update(self, key_states: Any, value_states: Any, layer_idx: int, *arguments: Any, **options: Any) -> Any:
+        if layer_idx == 0 and (model := self.model and self.model()) is not None:
+            adapters = _adapters(model)
+            if _state(model) != self.weights if self.adapters is None else str(adapters) != self.adapters:
+                self.weights = None
+            self.adapters, self.model = str(adapters), self.model if adapters else None
+        return super().update(key_states, value_states, layer_idx, *arguments, **options)
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"model": None}
@@ -111,8 +115,8 @@ class PrefixCache:
         )
         self._client, self._name, self._salt = client, name, salt
         self._weights = _Weights(model, _state(model))
-        # What computed a cache that `restore` did not create is known only until the weights first change.
-        self._only_state: str | None = self._weights.state
+        # What computed a cache that `restore` did not create is known only until the weights first change, and never with adapters.
+        self._only_state = None if _adapters(model) else self._weights.state
 
     def _cache(self, *, may_block: bool) -> Namespace | None:
         """The blocks of the present weights, if those are known."""
@@ -149,7 +153,7 @@ class PrefixCache:
         keys = self._keys(_tokens(input_ids)[: past.get_seq_length()])
         computed_with, cache = past.weights if isinstance(past, _Restored) else self._only_state, self._cache(may_block=True)
         if cache is None or computed_with != self._weights.state:
-            logger.warning("the prefix was not saved: the weights that computed it are not known")
+            logger.warning("the prefix was not saved: the weights that computed it are not known; use a cache from restore()")
             return 0
         start = _cached(cache, keys, None)
         if start == len(keys):

@@ -65,7 +65,7 @@ class Worker:
         connector.register_kv_caches(tensors)
 
     def get_model(self):
-        return Object(parameters=list)
+        return Object(parameters=list, named_parameters=list)
 
     get_draft_model = get_model
 

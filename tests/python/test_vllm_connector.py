@@ -342,6 +342,15 @@ def test_a_hand_over_is_stored_when_its_step_ends(node):
         assert not engine.pool.held() and matched(engine, new_request(keys)) == 12
 
 
+def test_the_early_chunks_of_a_hand_over_are_saved_beyond_the_limit_on_held_pages(own_node):
+    with Engine(clientlib.url(own_node), BY_LAYER) as engine, clientlib.paused(own_node):
+        compute(engine, chain(9), call=unsettled)
+        request = new_request(chain(3), kv_transfer_params={"do_remote_decode": True})
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([11, 12]), 0)
+        engine.step({request.request_id: (8, [11, 12])}, unsettled)
+        assert engine.pool.held() == [*range(1, 10), 11, 12]
+
+
 def test_a_request_can_opt_out_or_set_a_ttl(node):
     with Engine(clientlib.url(node), BY_LAYER) as engine:
         for parameters, cached in (({"ultrakv_save": False}, 0), ({"ultrakv_ttl": "soon"}, 0), ({"ultrakv_ttl": 600}, 8)):

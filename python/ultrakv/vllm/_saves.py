@@ -29,11 +29,11 @@ class Saves:
     def __bool__(self) -> bool:
         return bool(self._saves)
 
-    def add(self, transfer: Transfer, on_stored: Callable[[int], None]) -> int | None:
-        """Returns the save's number. It takes only hand-overs while other saves hold half of all pages."""
+    def add(self, transfer: Transfer, on_stored: Callable[[int], None], *, is_required: bool) -> int | None:
+        """Returns the save's number. It takes only required ones while other saves hold half of all pages."""
         pages = [page for run in transfer.runs for page in run.pages]
         held = {page.block_id for save in self._saves.values() for page in save.pages}
-        if not transfer.is_handover and 2 * len(held.difference(pages)) > len(self._pool.blocks):
+        if not is_required and 2 * len(held.difference(pages)) > len(self._pool.blocks):
             return None
         number = next(self._numbers)
         self._saves[number] = _Save([self._pool.blocks[page] for page in pages], self._workers, len(transfer.keys), on_stored)

@@ -237,7 +237,8 @@ class Scheduler:
             states = [] if state.is_running else self._begin(state, output)
             # Speculative tokens are not the request's until they are accepted.
             state.computed = min(min(request.num_computed_tokens + tokens, request.num_tokens) // self._size, KEYS_MAX)
-            in_prompt, is_handover = request.num_computed_tokens < request.num_prompt_tokens, self._is_handover(request, tokens)
+            in_prompt = request.num_computed_tokens < request.num_prompt_tokens
+            is_handover = in_prompt and request.num_computed_tokens + tokens >= request.num_prompt_tokens and self._has_decoder(request)
             # With speculation, a generated state can be settled after the step that offers it.
             if in_prompt or not self._config.speculative_config:
                 states += blocks.boundary_state_offloads.get(request_id, ())
@@ -255,12 +256,10 @@ class Scheduler:
             if not state.is_prefetched and not (is_idle and state.lookup) and self._wants_load(state):
                 state.is_prefetched = self._start_lookup(state, None) is not None
 
-    def _is_handover(self, request: Any, tokens: int) -> bool:
-        """Whether this step ends a prefill for a decoder. Proxies ask the prefiller for one token, and some mark the request."""
-        if not self._options.handover or not 0 < request.num_prompt_tokens - request.num_computed_tokens <= tokens:
-            return False
+    def _has_decoder(self, request: Any) -> bool:
+        """Whether this is a prefill for another engine. Proxies ask the prefiller for one token, and some mark the request."""
         is_prefiller = not self._config.kv_transfer_config.is_kv_consumer and request.max_tokens == 1
-        return is_prefiller or bool((request.kv_transfer_params or {}).get("do_remote_decode"))
+        return self._options.handover and (is_prefiller or bool((request.kv_transfer_params or {}).get("do_remote_decode")))
 
     def _boundaries(self, state: _Request) -> set[int]:
         """The new ends at which a hit is likely, as in vLLM's own cache: the prompt's, where prompts part, and at a set interval."""
@@ -301,7 +300,8 @@ class Scheduler:
                 self.events += stored_events(parts, request, start, end)
 
         transfer = Transfer(parts.keys(state.hashed(), state.computed), runs, request.lora_request, state.since, state.ttl, is_handover)
-        if (taken := self.saves.add(transfer, announce)) is not None:
+        # A decoder needs the saves of earlier steps too: vLLM offers the last state only once.
+        if (taken := self.saves.add(transfer, announce, is_required=self._has_decoder(request))) is not None:
             self._step.saves[taken], state.saved = transfer, state.computed
 
     def update(self, output: Any) -> None:

@@ -121,16 +121,26 @@ class Weights:
     def _reload(self, method: Callable[..., Any], weights_iterator: Any = None, *arguments: Any, **options: Any) -> Any:
         if weights_iterator is not None:
             return self._update(method, weights_iterator, *arguments, **options)
+        was_known = bool(self._base.checkpoints)
         self._base, self._loaded, began_ns = Identity((), self.step), None, time.time_ns()
         result = method(None, *arguments, **options)
         model = self._worker.vllm_config.model_config
         self._base, self._sample = Identity((self._checkpoint(model, began_ns, None), *self._draft), self.step), self._sampled()
-        # Quantization adds parameters that no file has.
-        if self._loaded is not None and model.quantization is None:
-            names = [name for name, _ in self._worker.get_model().named_parameters()]
-            if any(name not in self._loaded and name.replace(".base_layer.", ".") not in self._loaded for name in names):
-                self._lose(f"{model.model} has only some of them")
+        if not self._is_complete(is_quantized=model.quantization is not None):
+            self._lose(f"{model.model} may have only some of them")
+        elif self._draft and not was_known:
+            self._lose("those of the draft model may have changed too, and only a restart reloads them")
         return result
+
+    def _is_complete(self, *, is_quantized: bool) -> bool:
+        """Whether the last load set every parameter. Quantization adds and renames some, so then whole layers are compared."""
+
+        def unit(name: str) -> str:
+            name = name.replace(".base_layer.", ".")
+            return name.rpartition(".")[0] if is_quantized else name
+
+        wanted = {unit(name) for name, tensor in self._worker.get_model().named_parameters() if not is_quantized or tensor.numel() > 1}
+        return wanted <= set(map(unit, self._loaded or ()))
 
     def _note(self, adapter: Any) -> Identity:
         """Records the adapter's files as they are now."""

@@ -148,14 +148,15 @@ def test_a_server_shares_by_the_contents_of_its_files_and_not_after_an_update(st
     _sglang_weights._watch_updates.cache_clear()
     request.addfinalizer(_sglang_weights._watch_updates.cache_clear)
 
-    def server(folder, weights):
+    def server(folder, weights, **options):
         (tmp_path / folder).mkdir(exist_ok=True)
         (tmp_path / folder / "model.safetensors").write_bytes(weights)
-        with runtime_context.get_context().override_server_args(model_path=str(tmp_path / folder)):
+        with runtime_context.get_context().override_server_args(model_path=str(tmp_path / folder), **options):
             return start()
 
     (backend, pool), (key, later) = server("a", b"one"), new_keys(2)
     assert backend.set(key, contents(pool, 1))
     assert server("b", b"one")[0].exists(key) and not server("a", b"two")[0].exists(key)
+    assert not server("c", b"one", weight_cache_mode="client")[0].exists(key)
     assert WeightUpdater().update_weights_from_tensor() == "updated"
     assert not backend.exists(key) and not backend.set(later, contents(pool, 1))

@@ -105,3 +105,26 @@ def test_only_equal_weights_share_blocks_also_after_training(node, connect):
     with torch.no_grad():
         model.model.layers[0].self_attn.k_proj.weight[1, 1] += 1
     assert prefix.restore(prompt).get_seq_length() == prefix.save(prompt, past) == 0
+
+
+def test_nothing_is_saved_that_another_adapter_may_have_computed(node, connect):
+    model, prompt = transformers.LlamaForCausalLM(transformers.LlamaConfig(**SHAPE)).eval(), torch.randint(99, (1, 40))
+    # The attributes by which PEFT's layers are recognized and switched.
+    layer = model.model.layers[0].self_attn.k_proj
+    layer.base_layer, layer._disable_adapters = None, False
+    prefix = PrefixCache(connect(node), model, "adapted", block_tokens=16)
+    assert prefix.save(prompt, model(prompt).past_key_values) == 0
+    for is_switched, saved in ((True, 0), (False, 32)):
+        past = model(prompt[:, :8], past_key_values=prefix.restore(prompt)).past_key_values
+        layer._disable_adapters = is_switched
+        model(prompt[:, 8:], past_key_values=past)
+        layer._disable_adapters = False
+        assert prefix.save(prompt, past) == saved
+
+
+def test_packed_weights_are_not_cached_and_raise_no_error(node, connect, caplog):
+    model, prompt = transformers.LlamaForCausalLM(transformers.LlamaConfig(**SHAPE)).eval(), torch.randint(99, (1, 40))
+    model = torch.ao.quantization.quantize_dynamic(model, {torch.nn.Linear})
+    prefix = PrefixCache(connect(node), model, "packed", block_tokens=16)
+    assert prefix.save(prompt, model(prompt, past_key_values=prefix.restore(prompt)).past_key_values) == 0
+    assert "the weights cannot be read" in caplog.text

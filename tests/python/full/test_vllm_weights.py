@@ -1,5 +1,6 @@
 """Engines share blocks exactly when their weights are equal."""
 
+import functools
 import os
 import shutil
 
@@ -71,7 +72,18 @@ def in_place(worker):
     worker.get_model().model.layers[0].input_layernorm.weight.data.mul_(2)
 
 
-@pytest.mark.parametrize("update", [from_an_iterator, in_place])
+def from_some_files(worker, quantization=None):
+    import torch
+    from safetensors.torch import save_file
+
+    model = worker.vllm_config.model_config
+    folder = shutil.copytree(model.model, f"{model.model}-{quantization}")
+    save_file({"model.layers.0.input_layernorm.weight": torch.rand(128)}, f"{folder}/model.safetensors")
+    model.quantization = quantization
+    worker.reload_weights(weights_path=folder)
+
+
+@pytest.mark.parametrize("update", [from_an_iterator, in_place, from_some_files, functools.partial(from_some_files, quantization="fp8")])
 def test_weights_of_unknown_origin_neither_load_nor_save(models, connector, own_node, update):
     def apply(llm):
         import torch
