@@ -17,6 +17,7 @@ pub(crate) const ROW_BYTES: usize = 176;
 pub(crate) const PAYLOAD_BYTES_MAX: u64 = 1 << 30;
 
 const CHECKSUM_BYTES: usize = 8;
+const REPAIR_BYTES_MAX: usize = 16 << 10;
 const NO_KEY: BlockKey = BlockKey::from_bytes([0; 32]);
 
 /// The kinds of file.
@@ -93,6 +94,17 @@ pub(crate) fn seal(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
 pub(crate) fn unseal(bytes: &[u8], seed: u64) -> Option<&[u8]> {
     let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
     (xxh3_64_with_seed(body, seed) == u64::from_le_bytes(*checksum)).then_some(body)
+}
+
+/// As [`unseal`], for bytes in which one bit has flipped. Every bit is tried, so only short bytes are repaired.
+pub(crate) fn repair(bytes: &[u8], seed: u64) -> Option<Vec<u8>> {
+    let mut bytes = (bytes.len() <= REPAIR_BYTES_MAX).then(|| bytes.to_vec())?;
+    (0..bytes.len() * 8).find_map(|bit| {
+        *bytes.get_mut(bit / 8)? ^= 1 << (bit % 8);
+        let body = unseal(&bytes, seed).map(<[u8]>::to_vec);
+        *bytes.get_mut(bit / 8)? ^= 1 << (bit % 8);
+        body
+    })
 }
 
 /// A length in memory as a length in a file.

@@ -5,24 +5,26 @@
 //! ```
 //! The synced length is written after each sync. It tells a torn tail, which was never acknowledged, from damage.
 
+mod replay;
 #[cfg(test)]
 mod tests;
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
-use crate::format::{File, HEADER_BYTES, Header, VERSION, index, seal, unseal, wide};
-use crate::storage::Storage;
+pub use replay::Damage;
+use replay::replay;
+
+use crate::format::{File, HEADER_BYTES, VERSION, seal, wide};
+use crate::storage::{Folder, Storage};
 
 const MARK_BYTES: usize = 16;
-/// The length before a record and the checksum after it.
-const FRAME_BYTES: usize = 12;
 /// The file is compacted when it exceeds twice its compacted length by this much.
 const SLACK_BYTES: u64 = 8 << 20;
 /// Bytes that are gathered for one write.
 const WRITE_BYTES: usize = 1 << 20;
 const DRAFT: &str = "entries.new";
-const DAMAGED: &str = "entries.damaged";
 
 /// The file of the entry log. Methods that return an I/O result block.
 #[derive(Debug)]
@@ -37,29 +39,6 @@ fn mark(length: u64) -> Vec<u8> {
     seal(length.to_le_bytes().to_vec(), 0)
 }
 
-/// The record at an offset, if it is intact.
-fn record_at(bytes: &[u8], offset: usize) -> Option<&[u8]> {
-    let rest = bytes.get(offset..)?;
-    let length = index(u32::from_le_bytes(*rest.first_chunk()?));
-    let frame = rest.get(..length.checked_add(FRAME_BYTES)?)?;
-    unseal(frame, wide(offset))?.get(size_of::<u32>()..)
-}
-
-/// Passes on the leading intact records, and returns whether they include all that were synced.
-fn replay(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> Option<bool> {
-    let (header, rest) = bytes.split_first_chunk()?;
-    if File::Entries.check(header) != Header::Valid {
-        return None;
-    }
-    let synced = unseal(rest.get(..MARK_BYTES)?, 0).and_then(<[u8]>::first_chunk);
-    let synced = synced.map_or(0, |length| u64::from_le_bytes(*length));
-    let mut offset = HEADER_BYTES + MARK_BYTES;
-    while let Some(record) = record_at(bytes, offset).filter(|record| accept(record)) {
-        offset += FRAME_BYTES + record.len();
-    }
-    Some(wide(offset) >= synced)
-}
-
 impl Journal {
     pub(crate) const fn new(storage: Arc<dyn Storage>) -> Self {
         Self {
@@ -69,26 +48,78 @@ impl Journal {
         }
     }
 
-    /// Passes each record to `accept`, which returns whether it is valid. Returns `false` if a synced record is missing,
-    /// unreadable or damaged: those that were passed are then outdated, and the file is set aside.
+    /// Locks a folder for a command that works on its entry log; `None` if it has none.
     ///
     /// # Errors
-    /// If the folder cannot be listed.
+    /// If the folder cannot be written, or a node uses it.
+    pub fn open(folder: &Path) -> io::Result<Option<Self>> {
+        if !folder.join(File::Entries.name()).try_exists()? {
+            return Ok(None);
+        }
+        Ok(Some(Self::new(Arc::new(Folder::open(folder)?))))
+    }
+
+    /// Passes every record that is intact or can be repaired to `accept`, which returns whether it is valid. Changes nothing.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or has a newer format.
+    pub fn read(&self, accept: impl FnMut(&[u8]) -> bool) -> io::Result<Damage> {
+        let bytes = self.contents()?;
+        bytes.map_or(Ok(Damage::default()), |bytes| replay(&bytes, accept))
+    }
+
+    /// As [`Journal::read`], but returns whether the file is intact, and sets it aside if not.
+    ///
+    /// # Errors
+    /// If the file cannot be read or renamed.
     pub fn load(&self, accept: impl FnMut(&[u8]) -> bool) -> io::Result<bool> {
+        let is_intact = self.read(accept)?.is_none();
+        if !is_intact {
+            self.set_aside("damaged")?;
+        }
+        Ok(is_intact)
+    }
+
+    /// Renames the file to an unused name with this suffix, and returns that.
+    ///
+    /// # Errors
+    /// If it cannot be renamed.
+    pub fn set_aside(&self, suffix: &str) -> io::Result<String> {
+        let name = self.unused_name(suffix)?;
+        self.storage.rename(&File::Entries.name(), &name)?;
+        Ok(name)
+    }
+
+    /// As [`Journal::set_aside`], but with a copy of the file.
+    ///
+    /// # Errors
+    /// If it cannot be copied.
+    pub fn copy_aside(&self, suffix: &str) -> io::Result<String> {
+        let (name, bytes) = (self.unused_name(suffix)?, self.contents()?);
+        self.storage.write(&name, 0, bytes.as_deref().as_slice())?;
+        self.storage.sync(&name)?;
+        Ok(name)
+    }
+
+    fn unused_name(&self, suffix: &str) -> io::Result<String> {
+        let (files, mut name) = (self.storage.list()?, format!("entries.{suffix}"));
+        let mut number = 1;
+        while files.iter().any(|(file, _)| *file == name) {
+            number += 1;
+            name = format!("entries.{suffix}.{number}");
+        }
+        Ok(name)
+    }
+
+    fn contents(&self) -> io::Result<Option<Vec<u8>>> {
         let name = File::Entries.name();
         let mut files = self.storage.list()?.into_iter();
         let Some((_, length)) = files.find(|(file, _)| *file == name) else {
-            return Ok(true);
+            return Ok(None);
         };
         let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-        let read = self.storage.read(&name, 0, &mut bytes);
-        let read =
-            read.inspect_err(|error| tracing::error!(%error, "failed to read the entry log"));
-        let is_intact = read.is_ok() && replay(&bytes, accept) == Some(true);
-        if !is_intact && let Err(error) = self.storage.rename(&name, DAMAGED) {
-            tracing::warn!(%error, "failed to set the damaged entry log aside");
-        }
-        Ok(is_intact)
+        self.storage.read(&name, 0, &mut bytes)?;
+        Ok(Some(bytes))
     }
 
     /// The length of the file; 0 while it cannot be appended to.

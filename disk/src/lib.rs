@@ -24,6 +24,6 @@ mod tests;
 
 pub use format::{Record, VERSION};
 pub use index::Summary;
-pub use journal::Journal;
+pub use journal::{Damage, Journal};
 pub use storage::{Folder, Storage};
 pub use store::{Observer, OpenError, Report, Status, Store};

@@ -60,6 +60,10 @@ impl Folder {
     /// If it cannot be written, or another process has locked it.
     pub fn open(path: &Path) -> io::Result<Self> {
         DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+        for parent in std::path::absolute(path)?.ancestors().skip(1) {
+            // A parent that cannot be opened was not created here.
+            let _ = File::open(parent).and_then(|folder| folder.sync_all());
+        }
         let lock = create(&path.join("lock"))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::other("another node uses the folder"),

@@ -25,6 +25,24 @@ fn load(storage: &Arc<Simulated>) -> Option<Records> {
     is_intact.unwrap().then_some(records)
 }
 
+fn read(storage: &Arc<Simulated>) -> (Records, Damage) {
+    let mut records = Vec::new();
+    let damage = open(storage).read(|record| {
+        records.push(record.to_vec());
+        true
+    });
+    (records, damage.unwrap())
+}
+
+#[test]
+fn a_destroyed_record_costs_no_other() {
+    let storage = written(&[vec![1; 8], vec![2; 8], vec![3; 8]]);
+    storage.damage(NAME, |bytes| bytes[60..70].fill(0xff));
+    let (found, damage) = read(&storage);
+    assert_eq!(found, [[1; 8], [3; 8]]);
+    assert_eq!((damage.lost.len(), &damage.lost[0]), (1, &(60..80)));
+}
+
 /// A file whose first record is from a rewrite, and whose others are appended.
 fn written(records: &[Vec<u8>]) -> Arc<Simulated> {
     let storage = Arc::new(Simulated::default());
@@ -86,8 +104,16 @@ proptest! {
         });
         match load(&storage) {
             Some(found) => prop_assert_eq!(found, all),
-            None => prop_assert_eq!(&storage.list().unwrap()[0].0, DAMAGED),
+            None => prop_assert_eq!(&storage.list().unwrap()[0].0, "entries.damaged"),
         }
+    }
+
+    #[test]
+    fn a_flipped_bit_is_repaired(all in records(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+        let storage = written(&all);
+        storage.damage(NAME, |bytes| *at.get_mut(bytes) ^= 1 << bit);
+        let (found, damage) = read(&storage);
+        prop_assert_eq!((found, damage.lost), (all, Vec::new()));
     }
 }
 

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::{Report, State, Store, Writer};
 use crate::format::{
-    File, HEADER_BYTES, Header, Position, ROW_BYTES, Record, VERSION, seal, unseal, wide,
+    File, HEADER_BYTES, Header, Position, ROW_BYTES, Record, VERSION, repair, seal, unseal, wide,
 };
 use crate::index::Summary;
 use crate::journal::Journal;
@@ -149,34 +149,38 @@ impl Store {
         body.ok_or(io::ErrorKind::InvalidData.into())
     }
 
-    /// What was last passed to [`Store::save_state`], if it is intact. Blocks.
+    /// What was last passed to [`Store::save_state`], if it is intact or can be repaired. Blocks.
     pub fn saved_state(&self) -> Option<Vec<u8>> {
-        let mut files = self.storage.list().ok()?.into_iter();
-        let (_, length) = files.find(|(name, _)| *name == File::State.name())?;
-        let state = self
-            .body_length(File::State, length)
-            .ok()
-            .and_then(|length| {
-                let (name, mut sealed) = (File::State.name(), vec![0; length]);
-                self.storage
-                    .read(&name, wide(HEADER_BYTES), &mut sealed)
-                    .ok()?;
-                Some(unseal(&sealed, 0)?.to_vec())
-            });
+        let file = self.state_file()?;
+        let sealed = file.get(HEADER_BYTES..).unwrap_or_default();
+        let state = unseal(sealed, 0).map(<[u8]>::to_vec);
         if state.is_none() {
             tracing::warn!("the state file of the disk tier is damaged");
         }
-        state
+        state.or_else(|| repair(sealed, 0))
     }
 
-    /// Replaces the state file atomically. If that fails, the old one is removed, so that it is never taken for the current one.
-    /// Blocks.
+    fn state_file(&self) -> Option<Vec<u8>> {
+        let (name, mut files) = (File::State.name(), self.storage.list().ok()?.into_iter());
+        let (_, length) =
+            files.find(|(file, length)| *file == name && *length <= FILE_BYTES_MAX)?;
+        let mut bytes = vec![0; usize::try_from(length).ok()?];
+        self.storage.read(&name, 0, &mut bytes).ok()?;
+        Some(bytes)
+    }
+
+    /// Replaces the state file atomically. If that fails, the old one is removed, so that it is never taken for the current one,
+    /// unless an entry log needs it. Blocks.
     ///
     /// # Errors
-    /// If the old file could not be removed either.
+    /// If the old file is still in place.
     pub fn save_state(&self, state: &[u8]) -> io::Result<()> {
         let (_writer, storage) = (self.writer.lock(), &self.storage);
         let (header, body) = (File::State.header(VERSION), seal(state.to_vec(), 0));
+        // A start on a full disk must not lose the secrets by saving them again.
+        if self.state_file() == Some([header.as_slice(), &body].concat()) {
+            return Ok(());
+        }
         let save = || {
             storage.remove(STATE_DRAFT)?;
             storage.write(STATE_DRAFT, 0, &[&header, &body])?;
@@ -184,6 +188,11 @@ impl Store {
             storage.rename(STATE_DRAFT, &File::State.name())
         };
         save().or_else(|error| {
+            let files = storage.list()?;
+            if files.iter().any(|(name, _)| *name == File::Entries.name()) {
+                self.note_error("failed to save the state file", &error);
+                return Err(error);
+            }
             self.note_error(
                 "failed to save the state file; the next start will be cold",
                 &error,

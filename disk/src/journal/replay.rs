@@ -1,0 +1,109 @@
+//! Reads the records of an entry log, past any damage.
+
+use std::io;
+use std::ops::Range;
+
+use super::MARK_BYTES;
+use crate::format::{File, HEADER_BYTES, Header, index, repair, unseal, wide};
+
+/// The length before a record and the checksum after it.
+const FRAME_BYTES: usize = 12;
+const LENGTH_BYTES: usize = size_of::<u32>();
+/// The search for the next record ignores longer ones. Most such lengths are other bytes, and each costs a checksum.
+const SEARCH_RECORD_BYTES_MAX: u32 = 8 << 20;
+
+/// What is wrong with the synced part of an entry log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Damage {
+    /// Places where the original contents were recovered exactly.
+    pub repaired: u64,
+    /// The bytes of the file that could not be read.
+    pub lost: Vec<Range<u64>>,
+    /// The number of records that were read before the last of those.
+    pub records_before_loss: usize,
+}
+
+impl Damage {
+    /// Whether the file is intact.
+    #[must_use]
+    pub const fn is_none(&self) -> bool {
+        self.repaired == 0 && self.lost.is_empty()
+    }
+}
+
+fn length_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
+}
+
+fn frame_at(bytes: &[u8], offset: usize, length: u32) -> Option<&[u8]> {
+    let rest = bytes.get(offset..)?;
+    rest.get(..index(length).checked_add(FRAME_BYTES)?)
+}
+
+/// The record at an offset, if it is intact.
+fn record_at(bytes: &[u8], offset: usize) -> Option<&[u8]> {
+    let frame = frame_at(bytes, offset, length_at(bytes, offset)?)?;
+    unseal(frame, wide(offset))?.get(LENGTH_BYTES..)
+}
+
+/// The record at an offset, if one bit of it has flipped.
+fn repaired_at(bytes: &[u8], offset: usize) -> Option<Vec<u8>> {
+    let (length, seed) = (length_at(bytes, offset)?, wide(offset));
+    let with_length = |length: u32| {
+        let mut frame = frame_at(bytes, offset, length)?.to_vec();
+        *frame.first_chunk_mut()? = length.to_le_bytes();
+        unseal(&frame, seed).map(<[u8]>::to_vec)
+    };
+    let body = (0..u32::BITS).find_map(|bit| with_length(length ^ (1 << bit)));
+    let body = body.or_else(|| repair(frame_at(bytes, offset, length)?, seed))?;
+    body.get(LENGTH_BYTES..).map(<[u8]>::to_vec)
+}
+
+/// The offset of the first intact record after a damaged one.
+fn next_record(bytes: &[u8], damaged: usize) -> Option<usize> {
+    (damaged + 1..bytes.len()).find(|offset| {
+        length_at(bytes, *offset).is_some_and(|length| length <= SEARCH_RECORD_BYTES_MAX)
+            && record_at(bytes, *offset).is_some()
+    })
+}
+
+/// Passes on the records. Those after the synced length end at the first that is torn.
+pub(super) fn replay(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> io::Result<Damage> {
+    let mut damage = Damage::default();
+    let header = bytes.first_chunk().map(|it| File::Entries.check(it));
+    if let Some(Header::Newer(version)) = header {
+        let reason = format!("it has the newer format version {version}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+    }
+    let mut offset = HEADER_BYTES + MARK_BYTES;
+    let mark = bytes.get(HEADER_BYTES..offset);
+    let is_header_valid = header == Some(Header::Valid) && mark.is_some();
+    damage.repaired += u64::from(!is_header_valid);
+    let synced = mark.and_then(|it| unseal(it, 0).map(<[u8]>::to_vec).or_else(|| repair(it, 0)));
+    let synced = synced.and_then(|it| it.first_chunk().copied().map(u64::from_le_bytes));
+    let is_tail = |offset| match synced {
+        Some(synced) => wide(offset) >= synced,
+        None => is_header_valid && next_record(bytes, offset).is_none(),
+    };
+    let end = synced.unwrap_or(wide(bytes.len().max(offset)));
+    let mut records = 0;
+    loop {
+        if let Some(record) = record_at(bytes, offset).filter(|record| accept(record)) {
+            (records, offset) = (records + 1, offset + FRAME_BYTES + record.len());
+        } else if is_tail(offset) {
+            return Ok(damage);
+        } else if let Some(record) = repaired_at(bytes, offset).filter(|record| accept(record)) {
+            damage.repaired += 1;
+            (records, offset) = (records + 1, offset + FRAME_BYTES + record.len());
+        } else {
+            damage.records_before_loss = records;
+            let next = next_record(bytes, offset);
+            damage.lost.push(wide(offset)..next.map_or(end, wide));
+            let Some(next) = next else {
+                return Ok(damage);
+            };
+            offset = next;
+        }
+    }
+}
