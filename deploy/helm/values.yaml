@@ -1,7 +1,9 @@
 # See docs/deployment.md, "Kubernetes".
 
-# Build docker/Dockerfile and push it to a registry that the cluster can reach.
-image: ultrakv:local
+# Build docker/Dockerfile and push it to a registry that the cluster can reach. `image` can also be one string.
+image:
+  repository: ultrakv
+  tag: local
 imagePullSecrets: []
 
 replicas: 3
@@ -31,7 +33,7 @@ resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 2Gi}
 
-# Each node's volume, for its metadata, its disk tier and downloaded models.
+# Each node's volume, for its metadata, its disk tier and downloaded models. An upgrade does not resize it.
 storage:
   size: 20Gi
   className: ""

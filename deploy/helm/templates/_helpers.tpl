@@ -24,6 +24,19 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- join "," $seeds }}
 {{- end }}
 
+{{- define "ultrakv.image" -}}
+{{- if kindIs "string" .Values.image }}{{ .Values.image }}{{ else }}{{ .Values.image.repository }}:{{ .Values.image.tag }}{{ end }}
+{{- end }}
+
+{{/* Kubernetes refuses to change a StatefulSet's claim template, so an upgrade keeps the installed size. */}}
+{{- define "ultrakv.storageSize" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ultrakv.name" .) }}
+{{- (first .spec.volumeClaimTemplates).spec.resources.requests.storage }}
+{{- else }}
+{{- .Values.storage.size }}
+{{- end }}
+{{- end }}
+
 {{- define "ultrakv.securityContext" -}}
 securityContext:
   readOnlyRootFilesystem: true

@@ -48,7 +48,7 @@ spec:
       initContainers:
         # Only this container sees the CA's key. The id follows from the pod's name, so a new pod is the same member.
         - name: certificate
-          image: {{ .Values.image | quote }}
+          image: {{ include "ultrakv.image" . | quote }}
           {{- include "ultrakv.securityContext" . | nindent 10 }}
           command:
             - /bin/sh
@@ -66,39 +66,37 @@ spec:
             - {name: node, mountPath: /run/ultrakv/node}
       containers:
         - name: ultrakv
-          image: {{ .Values.image | quote }}
+          image: {{ include "ultrakv.image" . | quote }}
           {{- include "ultrakv.securityContext" . | nindent 10 }}
           command:
             - /bin/sh
             - -euc
             - |
-              # The kubelet opens files in volumes to fsGroup, and a node wants its secrets private.
-              install -m 600 /etc/ultrakv/tokens/tokens /run/ultrakv/node/tokens
+              # The kubelet opens files in volumes to fsGroup, and a node wants its key private.
               chmod 600 /run/ultrakv/node/certs/node.key
               case $POD in *-0) set -- "$@" --found ;; esac
-              exec ultrakv start "$@"
+              case $POD_IP in *:*) any=:: host=[::] ;; *) any=0.0.0.0 host=0.0.0.0 ;; esac
+              {{- if .Values.businessServices }}
+              set -- "$@" --services "--set=service_doors.host=$any"
+              {{- end }}
+              exec ultrakv start "$@" "--http=$host:7800" "--admin=$host:7801"
             - ultrakv
           args:
             - --config=/etc/ultrakv/settings/settings.yaml
             - --certs=/run/ultrakv/node/certs
             - --data=/var/lib/ultrakv/data
             - --address=$(POD).{{ include "ultrakv.domain" . }}:7802
-            - --http=0.0.0.0:7800
-            - --admin=0.0.0.0:7801
             - --set=node.name=$(POD)
-            - --set=auth.token_file=/run/ultrakv/node/tokens
+            - --set=auth.token_file=/etc/ultrakv/tokens/tokens
             {{- with include "ultrakv.seeds" . }}
             - --join={{ . }}
-            {{- end }}
-            {{- if .Values.businessServices }}
-            - --services
-            - --set=service_doors.host=0.0.0.0
             {{- end }}
             {{- if .Values.gpu.count }}
             - --set=cache.use_cuda=true
             {{- end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             # For `kubectl exec POD -- ultrakv ...`.
             - {name: ULTRAKV_TOKEN_FILE, value: /etc/ultrakv/tokens/tokens}
             {{- range .Values.env }}
@@ -134,4 +132,4 @@ spec:
         storageClassName: {{ . }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.storage.size }}}
+          requests: {storage: {{ include "ultrakv.storageSize" . }}}

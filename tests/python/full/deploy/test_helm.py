@@ -136,6 +136,12 @@ def test_the_objects_refer_to_each_other():
     assert not [mount for mount in container["volumeMounts"] if mount["name"].startswith("ca")]
 
 
+@pytest.mark.parametrize(("value", "image"), [("image.tag=2", "ultrakv:2"), ("image=registry/kv:3", "registry/kv:3")])
+def test_the_image_is_a_name_or_its_parts(value, image):
+    spec = render(value)["StatefulSet", "kv"]["spec"]["template"]["spec"]
+    assert {container["image"] for container in spec["containers"] + spec["initContainers"]} == {image}
+
+
 def test_three_pods_form_a_cluster_and_a_replaced_pod_is_the_same_member(binary, tmp_path):
     timeouts = [f"settings.cluster.{key}={value}" for key, value in clientlib.PATIENT_CLUSTER.items()]
     pods = Pods(binary, tmp_path, render(*timeouts))
@@ -160,3 +166,7 @@ def test_one_pod_starts_with_every_option(binary, tmp_path):
         pods.await_members(1)
         for port in objects["Service", "kv"]["spec"]["ports"]:
             assert call(pods.host(0), port["port"], "GET", "/health")[0] == 200
+        tokens = tmp_path / "kv-0/tokens/tokens"
+        tokens.unlink()
+        tokens.write_text(f"*:write,admin:write other-{TOKEN}\n")
+        clientlib.wait_until(lambda: call(pods.host(0), 7800, "GET", "/v1/models")[0] == 401, "the removed token to be refused")
