@@ -30,6 +30,7 @@ use crate::rate::Rates;
 use crate::start::control::ControlRuntime;
 use crate::start::plan::ClusterPlan;
 use crate::start::{self, ClusterStartError};
+use crate::storage::Folders;
 
 /// How long a start waits for the disk tier. A larger one loads while the node serves.
 const DISK_WITHIN: Duration = Duration::from_secs(2);
@@ -61,7 +62,19 @@ impl ClusterHandle {
     /// # Errors
     /// [`ClusterStartError`].
     pub async fn start(plan: ClusterPlan, node: &Node) -> Result<Self, ClusterStartError> {
-        start::start(plan, node).await
+        Self::start_in(plan, Folders::default(), node).await
+    }
+
+    /// As [`ClusterHandle::start`], and also refuses to start if these folders show that entries are missing.
+    ///
+    /// # Errors
+    /// [`ClusterStartError`]; see [`crate::storage::StorageError::of`].
+    pub async fn start_in(
+        plan: ClusterPlan,
+        folders: Folders,
+        node: &Node,
+    ) -> Result<Self, ClusterStartError> {
+        start::start(plan, folders, node).await
     }
 
     pub(crate) fn new(inner: Inner) -> Self {

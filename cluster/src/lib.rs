@@ -7,6 +7,7 @@
 //!                  └─ admin: status, jobs, tokens, quotas, pins, purges ─┬─ Raft
 //!   membership: applies committed metadata to this node ─────────────────┘
 //!   backup: exports and restores entries, blocks and metadata
+//!   storage: checks the folders at a start, and repairs those of a stopped node
 //! ```
 //!
 //! The pure state machines, the transport and Raft are crates of their own, which this one re-exports.
@@ -21,6 +22,7 @@ mod membership;
 mod network;
 mod rate;
 mod start;
+pub mod storage;
 mod throttle;
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bootstrap::InitialMembers;
-pub(crate) use disk::FoundDisk;
+pub(crate) use disk::{FoundDisk, saved_groups, saved_tags};
 pub(crate) use join::{Origin, Phase};
 use parking_lot::Mutex;
 use pins::PinKeeper;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use ultrakv_actors::{ChildSpec, Disk, EntropyError, Node, StartError};
+use ultrakv_actors::{ChildSpec, EntropyError, Node, StartError};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
 use ultrakv_cluster_protocol::metadata::{
     Addresses, COMMANDS_VERSION, MemberCapacity, MemberJoin, VersionRange,
@@ -48,6 +48,7 @@ use crate::network::dispatch::{Handlers, NoPeers, Transports};
 use crate::rate::Rates;
 use crate::start::control::ControlRuntime;
 use crate::start::plan::{ClusterPlan, MemberPlan};
+use crate::storage::{self, Folders};
 use crate::throttle::Throttle;
 
 /// How long a start waits for its place in the cluster. A node that was not let in by then opens its doors all the same, and
@@ -146,6 +147,7 @@ struct NodeNetwork {
 /// Starts a node's part in its cluster, under the node's supervision.
 pub(crate) async fn start(
     plan: ClusterPlan,
+    folders: Folders,
     node: &Node,
 ) -> Result<ClusterHandle, ClusterStartError> {
     let desks = Arc::new(Handlers::default());
@@ -159,8 +161,11 @@ pub(crate) async fn start(
     } = agree(&plan, node, &desks).await?;
     let proposals = Arc::new(SlotProposals::default());
     let host = entry_host(&plan, node, &outside, &proposals, &tenures);
+    let log = open_entry_log(&plan, folders, node, &consensus, &outside).await?;
+    if let Some(log) = log {
+        host.set_log(log);
+    }
     let disk = find_disk(&plan, node)?;
-    open_entry_log(&plan, node, (outside.me, &host), &disk).await?;
     if !host.admit() {
         return Err(ClusterStartError::Occupied);
     }
@@ -252,25 +257,23 @@ fn find_disk(plan: &ClusterPlan, node: &Node) -> Result<FoundDisk, ClusterStartE
     })
 }
 
-/// Loads the entry log of a node that has a disk tier.
+/// Loads the entry log of a node that has a disk tier, or refuses the start.
 async fn open_entry_log(
     plan: &ClusterPlan,
+    folders: Folders,
     node: &Node,
-    (me, host): (NodeId, &EntryHost),
-    found: &FoundDisk,
-) -> Result<(), ClusterStartError> {
-    let Some(journal) = node.cache().disk().map(Disk::journal) else {
-        return Ok(());
-    };
-    let member = plan.member.as_ref().map(|_| me);
-    let (is_kept, boot) = (member.is_some() || found.has_secrets(), node.boot_id());
-    let open = tokio::task::spawn_blocking(move || EntryLog::open(journal, member, is_kept, boot));
-    let opened = open.await.map_err(|_| ClusterStartError::Panicked)?;
-    host.set_log(opened.map_err(|source| ClusterStartError::Data {
+    consensus: &Consensus,
+    outside: &NodeNetwork,
+) -> Result<Option<EntryLog>, ClusterStartError> {
+    let (plan, node, consensus) = (plan.clone(), node.clone(), consensus.clone());
+    let transports = outside.lanes.clone();
+    let load = move || storage::load(&plan, &folders, &node, &consensus, transports.as_deref());
+    let loaded = tokio::task::spawn_blocking(load).await;
+    let loaded = loaded.map_err(|_| ClusterStartError::Panicked)?;
+    loaded.map_err(|error| ClusterStartError::Data {
         path: Path::new("<persistence.path>").join("entries"),
-        source,
-    })?);
-    Ok(())
+        source: std::io::Error::other(error),
+    })
 }
 
 /// The control plane of a node: its threads, network, Raft, tenures and rate limiter.
@@ -521,7 +524,7 @@ fn consensus_plan(plan: &ClusterPlan, node: &Node, outside: &NodeNetwork) -> Con
 }
 
 /// Where consensus keeps its files in a node's data folder.
-fn consensus_folder(data: &Path) -> PathBuf {
+pub(crate) fn consensus_folder(data: &Path) -> PathBuf {
     data.join("raft")
 }
 

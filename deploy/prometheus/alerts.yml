@@ -45,6 +45,10 @@ groups:
           and count(ultrakv_scheduled_backups_total offset 1d)
         labels: {severity: warning}
         annotations: {summary: No scheduled backup succeeded in the last day.}
+      - alert: BackupFailing
+        expr: increase(ultrakv_scheduled_backups_total{outcome="failed"}[30m]) > 1
+        labels: {severity: warning}
+        annotations: {summary: "Scheduled backups fail repeatedly; `ultrakv doctor` says why."}
 
   - name: cluster
     rules:
@@ -69,6 +73,17 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: A node cannot write to its disk.}
+      - alert: DiskErrors
+        expr: >-
+          increase(ultrakv_disk_write_errors_total[30m]) > 0 or increase(ultrakv_disk_damaged_blocks_total[30m]) > 0
+          or increase(ultrakv_entry_log_errors_total[30m]) > 0 or (ultrakv_entry_log_errors_total > 0 and ultrakv_uptime_seconds < 1800)
+        labels: {severity: warning}
+        annotations: {summary: A node's disk failed a write or returned damaged data.}
+      - alert: DiskTooSlow
+        expr: rate(ultrakv_disk_dropped_blocks_total[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: Evicted blocks do not reach a node's disk.}
       - alert: CertificateExpiring
         expr: ultrakv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}

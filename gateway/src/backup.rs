@@ -3,6 +3,7 @@
 //! The archive format, and reading and writing the cluster, are in [`ultrakv_cluster::backup`].
 
 pub(crate) mod operation;
+mod s3;
 pub(crate) mod schedule;
 mod store;
 
@@ -15,7 +16,9 @@ pub use store::{Archive, Location, Retention};
 pub use ultrakv_cluster::backup::{BackupError, Chunks, Restored, Summary, Verifier};
 
 /// How long the transfer of an archive may make no progress.
-pub(crate) const STALL: Duration = Duration::from_secs(120);
+const STALL: Duration = Duration::from_secs(120);
+/// How long the upload of one part to S3 may take.
+pub(crate) const PART_TIME_MAX: Duration = Duration::from_mins(30);
 
 /// The bytes that arrive over a network, as a stream that fails if they stall.
 pub fn received<E: Display + Send + 'static>(

@@ -8,6 +8,7 @@ mod lab;
 mod model;
 mod policy;
 mod quota;
+mod storage;
 mod token;
 mod trust;
 
@@ -29,6 +30,7 @@ pub(crate) use lab::LabCommand;
 pub(crate) use model::{ModelCommand, ModelPullArguments};
 pub(crate) use policy::{BudgetArguments, ExplainArguments, PolicyArguments, StrategyArguments};
 pub(crate) use quota::QuotaCommand;
+pub(crate) use storage::StorageCommand;
 pub(crate) use token::{TokenCommand, TokenCreateArguments, TokenUserArguments};
 pub(crate) use trust::TrustArguments;
 
@@ -119,6 +121,9 @@ pub(crate) enum Command {
     /// Create, list, verify, restore and prune backups.
     #[command(subcommand)]
     Backup(BackupCommand),
+    /// Salvage or discard a stopped node's entries, or recover a cluster from it.
+    #[command(subcommand)]
+    Storage(StorageCommand),
     /// Copy the string keys of a running Redis or Valkey into entries, with their TTLs.
     Import(ImportArguments),
     /// Download models from the Hugging Face hub.
@@ -330,7 +335,7 @@ pub(crate) struct HealthArguments {
     /// Check readiness, at /readyz on the admin listener.
     #[arg(long)]
     pub(crate) ready: bool,
-    /// URL of the node's admin listener, for --ready.
+    /// URL of the node's admin listener. Without --url, this flag implies --ready.
     #[arg(
         long,
         visible_alias = "admin",

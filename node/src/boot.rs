@@ -9,6 +9,7 @@ use std::sync::Arc;
 use metrics_exporter_prometheus::PrometheusHandle;
 use ultrakv_actors::{Clock, Disk, DiskError, Gpus, Node, NodePlan};
 use ultrakv_cache::Dtype;
+use ultrakv_cluster::storage::{Folders, StorageError};
 use ultrakv_cluster::{ClusterHandle, ClusterPlan, ClusterStartError};
 use ultrakv_config::{
     KvDtype, Loaded, ModelSource as Source, Origin, PlanRequest, Settings, Shape, Warning,
@@ -46,7 +47,7 @@ pub(crate) async fn boot(
     cluster_plan
         .check(&clock)
         .map_err(|error| unclustered(&error))?;
-    let disk = disk(&mut loaded, &clock)?;
+    let disk = disk(&loaded.settings, &clock)?;
     let gpus = gpus(&mut loaded).await;
     let engine = model(&loaded.settings).await?;
     let budgets = engine
@@ -87,7 +88,7 @@ pub(crate) async fn boot(
         reports,
         ..cluster_plan
     };
-    let cluster = ClusterHandle::start(plan, &node)
+    let cluster = ClusterHandle::start_in(plan, Folders::from_settings(&settings), &node)
         .await
         .map_err(|error| unclustered(&error))?;
 
@@ -121,10 +122,8 @@ fn log_warning(warning: &Warning) {
     tracing::warn!(code, key, %origin, "{message}");
 }
 
-/// Opens the disk tier. A folder that cannot be used costs only the tier, but one in a newer format stops the start.
-fn disk(loaded: &mut Loaded, clock: &Clock) -> Result<Option<Disk>, Failure> {
-    const KEY: &str = "persistence.path";
-    let settings = &loaded.settings;
+/// Opens the disk tier. A folder that cannot be used stops the start, because it may hold entries.
+fn disk(settings: &Settings, clock: &Clock) -> Result<Option<Disk>, Failure> {
     let Some(path) = settings.persistence_path() else {
         return Ok(None);
     };
@@ -136,21 +135,9 @@ fn disk(loaded: &mut Loaded, clock: &Clock) -> Result<Option<Disk>, Failure> {
                 .code("persistence_newer")
                 .hint("run the newer binary again, or set persistence.path to an empty folder"))
         }
-        Err(error) => {
-            loaded.warnings.push(Warning {
-                code: "persistence_unavailable",
-                key: KEY.to_owned(),
-                origin: loaded.origins.get(KEY).cloned().unwrap_or(Origin::Default),
-                message: format!(
-                    "{folder} cannot be used, so blocks are cached in memory only: {error}"
-                ),
-                hint: Some(
-                    "name a folder that this user can write and no other node uses, and restart"
-                        .to_owned(),
-                ),
-            });
-            Ok(None)
-        }
+        Err(error) => Err(Failure::caused(&format!("opening {folder}"), &error)
+            .code("persistence_unavailable")
+            .hint("stop the node that uses the folder, make it writable for this user, or correct persistence.path")),
     }
 }
 
@@ -175,6 +162,11 @@ async fn gpus(loaded: &mut Loaded) -> Gpus {
 
 /// Why the node has no part in a cluster.
 fn unclustered(error: &ClusterStartError) -> Failure {
+    if let Some(error) = StorageError::of(error) {
+        return Failure::caused("loading the entries", error)
+            .code(error.code())
+            .hint(error.hint());
+    }
     Failure::caused("starting the cluster", error)
         .code(error.code())
         .hint(error.hint())

@@ -17,6 +17,7 @@ mod quota;
 mod services;
 mod start;
 mod stats;
+mod storage;
 mod token;
 mod tune;
 
@@ -46,6 +47,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Budget(arguments) => block_on(tune::budget(arguments)),
         Command::Strategy(arguments) => block_on(tune::strategy(arguments)),
         Command::Backup(command) => block_on(backup::run(command)),
+        Command::Storage(command) => block_on(storage::run(command)),
         Command::Import(arguments) => block_on(import::run(arguments)),
         Command::Model(command) => block_on(model::run(command)),
         Command::Lab(command) => lab::run(command),

@@ -21,11 +21,26 @@ mod telemetry;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::parser::ValueSource;
+use clap::{CommandFactory as _, FromArgMatches as _};
+
+use crate::args::{Arguments, Command};
 
 fn main() -> ExitCode {
     heap::avoid_huge_pages();
-    let arguments = args::Arguments::parse();
-    let outcome = command::run(&arguments);
+    let outcome = command::run(&arguments());
     exit::code(outcome)
+}
+
+fn arguments() -> Arguments {
+    let matches = Arguments::command().get_matches();
+    let mut arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    if let (Command::Health(health), Some((_, flags))) =
+        (&mut arguments.command, matches.subcommand())
+    {
+        // `health --admin X` must check X, and not the node at the default URL.
+        let is_given = |id| flags.value_source(id) == Some(ValueSource::CommandLine);
+        health.ready |= is_given("admin_url") && !is_given("url");
+    }
+    arguments
 }

@@ -46,6 +46,11 @@ SYMPTOMS = [
     ("NoLeader", 2, "ultrakv_raft_is_leader", "0x30"),
     ("DiskTierFailing", 11, "ultrakv_disk_ready", "0x30"),
     ("DiskTierFailing", 11, "ultrakv_entry_log_ready", "0x30"),
+    ("BackupFailing", 25, 'ultrakv_scheduled_backups_total{outcome="failed"}', "0x5 1x9 2x15"),
+    ("DiskErrors", 10, "ultrakv_disk_write_errors_total", "0x5 1x25"),
+    ("DiskErrors", 10, "ultrakv_disk_damaged_blocks_total", "0x5 1x25"),
+    ("DiskErrors", 10, "ultrakv_entry_log_errors_total", "1x30"),
+    ("DiskTooSlow", 20, "ultrakv_disk_dropped_blocks_total", "0+9x30"),
     ("CertificateExpiring", 1, "ultrakv_certificate_expiry_timestamp_seconds", f"{29 * 86400}x30"),
 ]
 

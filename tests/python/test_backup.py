@@ -127,6 +127,34 @@ def test_the_target_is_managed_through_the_admin_routes(binary, start, tmp_path)
     assert [path.name for path in (tmp_path / "backups").iterdir()] == [second]
 
 
+def test_pruning_counts_only_intact_archives_of_each_kind(binary, own_node, tmp_path):
+    backup(binary, "create", tmp_path / "good", node=own_node)
+    good = (tmp_path / "good").read_bytes()
+    contents = {"01T00_00_00.000Z-a": good, "02T00_00_00.000Z": good, "03T00_00_00.000Z": good, "04T00_00_00.000Z": good[:-1]}
+    for name, data in contents.items():
+        (tmp_path / f"ultrakv-2020-01-{name}.ukvb").write_bytes(data)
+    assert backup(binary, "prune", tmp_path, "--older-than", "36500d", "--keep", "1")["archives"] == []
+    pruned = backup(binary, "prune", tmp_path, "--older-than", "30d", "--keep", "1")["archives"]
+    assert [archive["name"] for archive in pruned] == ["ultrakv-2020-01-02T00_00_00.000Z.ukvb"]
+
+
+def test_an_archive_whose_entries_do_not_fit_changes_nothing(binary, start, own_node, tmp_path):
+    for number in range(8):
+        assert Api(own_node).entry("PUT", f"large-{number}", bytes(200_000))[0] == 200
+    backup(binary, "create", tmp_path / "large.ukvb", node=own_node)
+    small = start(cache={"entry_bytes_max": 1 << 20}, backup={"target": str(tmp_path)})
+    assert Api(small).entry("PUT", "present", b"value")[0] == 200
+    (tmp_path / "large.ukvb").rename(tmp_path / (name := "ultrakv-2020-01-01T00_00_00.000Z.ukvb"))
+    assert "entry_bytes_max" in admin(small, "POST", f"/v1/backups/{name}/restore")[1]["detail"]
+    assert Api(small).entry("GET", "present") == (200, b"value")
+
+
+def test_doctor_names_a_failing_schedule(start, tmp_path):
+    (tmp_path / "file").touch()
+    node = start(backup={"enabled": True, "target": str(tmp_path / "file"), "interval": "1s"})
+    wait_until(lambda: b"backup_failing" in node.get("/v1/overview", "admin")[1], "the finding")
+
+
 def test_the_schedule_creates_and_prunes(binary, start, tmp_path):
     old = tmp_path / "ultrakv-2020-01-01T00_00_00.000Z.ukvb"
     old.touch()

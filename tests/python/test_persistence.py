@@ -202,21 +202,10 @@ def test_damage_is_a_counted_miss(node, folder, suffix, damage, left):
     wait_until(lambda: metric(node, "damaged_blocks_total"), "the metric")
 
 
-@pytest.mark.parametrize("fault", ["not a folder", "locked"])
-def test_a_node_without_its_folder_serves_from_memory_and_says_so(start, folder, fault):
-    if fault == "locked":
+def test_a_node_without_its_folder_does_not_start(start, folder):
+    folder.touch()
+    with pytest.raises(SystemExit, match="persistence_unavailable"):
         start()
-    else:
-        folder.touch()
-    node = start()
-    names = stored(node, 4)
-    assert found(node, names) == names
-    status, body = node.get("/readyz?verbose", "admin")
-    assert status == 200
-    readiness = json.loads(body)
-    assert "persistence_unavailable" in [warning["code"] for warning in readiness["warnings"]]
-    assert "memory only" in next(check["detail"] for check in readiness["checks"] if check["name"] == "persistence")
-    assert (health(node), report(node), metric(node, "ready")) == ("unhealthy", None, 0)
 
 
 def test_a_newer_format_stops_the_start_and_is_left_alone(start, folder):

@@ -4,7 +4,9 @@ import concurrent.futures
 import http.client
 import json
 import os
+import re
 import struct
+import subprocess
 
 import clientlib
 from clientlib import KIB, wait_until
@@ -53,6 +55,24 @@ def start(*members):
 def restart(*members):
     stop(*members)
     start(*members)
+
+
+def settings_flags(node):
+    at = node.command.index("--announce")
+    return node.command[2:at] + node.command[at + 2 :]
+
+
+def refused_start(node, *changes):
+    """The error code of a start with these settings changed."""
+    command = [*node.command[:2], *settings_flags(node), *(f"--set={change}" for change in changes)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 1, result.stderr
+    return re.search(r"error\[(\w+)\]", result.stderr)[1]
+
+
+def storage(node, command):
+    """The result of `ultrakv storage COMMAND` with the node's settings."""
+    return json.loads(subprocess.check_output([node.command[0], "storage", command, *settings_flags(node), "-o", "json"]))
 
 
 def drop_page_cache(folder):

@@ -107,13 +107,13 @@ impl ConsensusError {
         match self {
             Self::Log(error) => error.hint(),
             Self::Snapshot(_) => {
-                "wipe the data folder's store and rejoin as a new learner, or run the build that wrote it"
+                "run the build that wrote it, or run `ultrakv storage discard`, empty node.data and join again"
             }
             Self::Timing { .. } => {
                 "choose values with heartbeat < shortest election timeout < longest"
             }
             Self::Restore { .. } => {
-                "run the build that wrote it, or wipe the store and rejoin as a new learner"
+                "run the build that wrote it, or run `ultrakv storage discard`, empty node.data and join again"
             }
         }
     }

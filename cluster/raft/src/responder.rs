@@ -78,7 +78,8 @@ impl Inner {
     /// Notes who speaks to a disk that this node had before without being a member of its cluster.
     fn note_stranger(&self, to: RaftId, peer: NodeId) {
         let view = self.published.view();
-        let is_member = view.members().present().any(|(node, _)| node == peer);
+        // One that has left may be a member of the cluster that this one was recovered from.
+        let is_member = view.members().get(peer).is_some();
         if to.node != self.id.node || view.cluster().is_none() || is_member {
             return;
         }

@@ -2,6 +2,8 @@
 //!
 //! These are plain values for operators and must not contain secrets.
 
+use std::sync::atomic::Ordering;
+
 use serde::Serialize;
 use ultrakv_actors::clock::UnixMs;
 use ultrakv_actors::{ActorState, BootId};
@@ -12,6 +14,9 @@ use ultrakv_wire::NodeId;
 
 use crate::handle::ClusterHandle;
 use crate::membership::Phase;
+
+/// A peer that was silent for longer does not count as reachable.
+const HEARD_MS_MAX: u64 = 3_000;
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, Serialize)]
@@ -106,7 +111,7 @@ pub struct Quorum {
     pub voters: usize,
     /// Votes that a change needs.
     pub needed: usize,
-    /// Voters that are up, as far as this node was told.
+    /// Voters that are up; without a quorum, those that this node hears.
     pub reachable: usize,
     /// Whether somebody leads whom a majority follows, and this node hears of it.
     pub held: bool,
@@ -299,16 +304,25 @@ impl ClusterHandle {
 
     fn quorum(&self, raft: &RaftStatus) -> Quorum {
         let view = self.inner.directed.consensus.view();
+        let held = raft.leader.is_some() && self.inner.tenures.metadata_fresh();
+        let peers = self.inner.directed.lanes.iter();
+        let peers = peers.flat_map(|lanes| lanes.quic.peers());
+        let heard = peers.filter(|peer| peer.heard_ms_ago.is_some_and(|ms| ms <= HEARD_MS_MAX));
+        let heard: Vec<NodeId> = heard.map(|peer| peer.node).chain([raft.id.node]).collect();
+        // Without a quorum, nobody is declared down.
         let is_up = |node: NodeId| {
-            let record = view.members().get(node);
-            record.is_some_and(|record| record.state.is_alive())
+            if held {
+                view.members().is_alive(node)
+            } else {
+                heard.contains(&node)
+            }
         };
         let voters = raft.voters.len();
         Quorum {
             voters,
             needed: voters / 2 + 1,
             reachable: raft.voters.iter().filter(|voter| is_up(voter.node)).count(),
-            held: raft.leader.is_some() && self.inner.tenures.metadata_fresh(),
+            held,
         }
     }
 
@@ -337,7 +351,7 @@ impl ClusterHandle {
         // A member that started again is taken back by a majority, so the first one after a power cut lacks nothing else.
         let awaits_quorum =
             !status.quorum.held && me.is_some_and(|me| me.boot_id != self.boot_id());
-        vec![
+        let mut checks = vec![
             Check {
                 name: "actors",
                 ok: down.is_empty(),
@@ -361,16 +375,7 @@ impl ClusterHandle {
                 name: "quorum",
                 ok: status.quorum.held,
                 entries_only: true,
-                detail: format!(
-                    "{} of {} voters are up, {} needed; {}",
-                    status.quorum.reachable,
-                    status.quorum.voters,
-                    status.quorum.needed,
-                    match status.raft.leader {
-                        Some(leader) => format!("{leader} is the leader"),
-                        None => "no leader".to_owned(),
-                    }
-                ),
+                detail: describe_quorum(&status),
             },
             Check {
                 name: "slots",
@@ -381,8 +386,34 @@ impl ClusterHandle {
                     status.slots_owned, status.slots_ownerless, status.slots_unsettled
                 ),
             },
-        ]
+        ];
+        let log = self.inner.directed.host.log();
+        if log.is_some_and(|log| log.is_over_budget.load(Ordering::Relaxed)) {
+            checks.push(Check {
+                name: "entries",
+                ok: false,
+                entries_only: true,
+                detail: "some entries are unavailable: they do not fit cache.entry_bytes_max"
+                    .into(),
+            });
+        }
+        checks
     }
+}
+
+fn describe_quorum(status: &ClusterStatus) -> String {
+    let Quorum {
+        voters,
+        needed,
+        reachable,
+        ..
+    } = status.quorum;
+    if voters == 0 {
+        return "this node has not joined a cluster".to_owned();
+    }
+    let leader = status.raft.leader;
+    let leader = leader.map_or("no leader".to_owned(), |it| format!("{it} is the leader"));
+    format!("{reachable} of {voters} voters are up, {needed} needed; {leader}")
 }
 
 /// A member's state in a word.

@@ -15,7 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::{Buf as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::plan::BLOCK_BYTES_MAX;
-use ultrakv_cache::{BlockHeader, BlockKey, HEADER_BYTES};
+use ultrakv_cache::{BlockHeader, BlockKey, ENTRY_OVERHEAD_BYTES, HEADER_BYTES};
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, KeySource, PinRecord, QuotaRecord, Sharing, TokenDigest, TokenRecord,
 };
@@ -123,6 +123,9 @@ pub struct Summary {
     pub missed_blocks: u64,
     /// The size of the archive.
     pub bytes: u64,
+    /// For each domain, its services and the memory that its `kept` entries without a TTL need.
+    #[serde(skip)]
+    pub(super) kept_bytes: Vec<(Vec<String>, u64)>,
 }
 
 fn checksum(seed: u64, bytes: &[u8]) -> u64 {
@@ -325,6 +328,9 @@ impl Verifier {
                 self.summary.services = services.map(|service| service.name.clone()).collect();
                 self.summary.tokens = count(manifest.tokens.len());
                 self.summary.created_unix_ms = manifest.created_unix_ms;
+                let names =
+                    |it: &DomainRecord| it.services.iter().map(|it| it.name.clone()).collect();
+                self.summary.kept_bytes = domains.iter().map(|it| (names(it), 0)).collect();
                 self.domains = Some(domains.len());
                 Ok(Item::Manifest(manifest))
             }
@@ -335,6 +341,12 @@ impl Verifier {
                     return Err(Damaged("an entry has an invalid length"));
                 }
                 self.summary.entries += 1;
+                if let Some((_, bytes)) = self.summary.kept_bytes.get_mut(entry.domain)
+                    && entry.is_kept
+                    && entry.expires_unix_ms.is_none()
+                {
+                    *bytes += count(payload.len()) + ENTRY_OVERHEAD_BYTES;
+                }
                 let name = payload.split_to(entry.name_bytes);
                 Ok(Item::Entry(entry, name, payload))
             }

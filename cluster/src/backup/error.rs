@@ -70,7 +70,7 @@ impl BackupError {
             Self::Interrupted(_) => "see the node's log for the cause, and try again",
             Self::Unknown(error) => error.hint(),
             Self::Mismatch(_) => {
-                "configure the archive's services and share groups, or restore a single service"
+                "configure the archive's services, share groups and entry budget, or restore a single service"
             }
             Self::Unavailable(_) => {
                 "bring every member up, or `ultrakv node forget` one that is permanently gone"

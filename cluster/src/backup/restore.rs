@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{BlockPut, Domain};
-use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin};
+use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin, SLOT_COUNT};
 use ultrakv_cluster_protocol::metadata::{
     Command, Outcome, PinKey, PinSet, QuotaSet, Sharing, State, TokenSet, View,
 };
@@ -17,7 +17,7 @@ use ultrakv_cluster_protocol::replica::Key;
 
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
 use super::lineage::Lineage;
-use super::{BackupError, Chunks, RETRY_FOR, Verifier};
+use super::{BackupError, Chunks, RETRY_FOR, Summary, Verifier};
 use crate::entry::{EntryAck, EntryError};
 use crate::handle::ClusterHandle;
 
@@ -187,6 +187,28 @@ impl Reader {
 }
 
 impl ClusterHandle {
+    /// Checks that this node's entry budget holds its share of an archive's `kept` entries, or of one service's.
+    ///
+    /// # Errors
+    /// [`BackupError::Mismatch`] if it does not.
+    pub fn check_fit(&self, archive: &Summary, service: Option<&str>) -> Result<(), BackupError> {
+        let domains = archive.kept_bytes.iter();
+        let domains = domains
+            .filter(|(names, _)| service.is_none_or(|it| names.iter().any(|name| name == it)));
+        let bytes: u64 = domains.map(|(_, bytes)| bytes).sum();
+        let view = self.inner.directed.consensus.view();
+        let counts = view.slots().counts().get(&self.node_id());
+        let slots = counts.map_or(0, |counts| counts.owned + counts.following);
+        let needed = bytes.saturating_mul(slots.into()) / u64::from(SLOT_COUNT);
+        let budget = self.budget().entry_bytes_max;
+        if needed > budget {
+            return Err(BackupError::Mismatch(format!(
+                "its entries need {needed} bytes on this node, and cache.entry_bytes_max is {budget}"
+            )));
+        }
+        Ok(())
+    }
+
     /// Replaces the data of the archive's services, or of one of them, with the archive's. The archive must have passed a
     /// [`Verifier`]: damage is found here too, but only after the present data is gone.
     ///

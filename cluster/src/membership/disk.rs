@@ -3,6 +3,7 @@
 //!
 //! A node without a cluster keeps its metadata in memory, so it saves its domains' secrets beside the blocks.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::metadata::{
     Command, KeySource, MissedDeletions, Secret, Sharing, View,
 };
-use ultrakv_wire::BootId;
+use ultrakv_wire::{BootId, DomainTag};
 
 use super::{Reconciler, ReconcilerShared};
 
@@ -29,7 +30,8 @@ const REMOVE_BLOCKS_MAX: usize = 1_024;
 /// The file in a member's data folder that holds the token of its disk tier.
 const TOKEN_FILE: &str = "disk-token";
 
-/// The contents of the disk tier's state file, as MessagePack.
+/// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`] follow as a second value, which
+/// earlier releases ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskState {
     /// A member's token; none on a node without a cluster.
@@ -41,6 +43,9 @@ struct DiskState {
     restored: Vec<(Sharing, KeySource)>,
 }
 
+/// The share group of each service that has one.
+type ShareGroups = BTreeMap<String, String>;
+
 /// What a start finds out about the disk tier.
 #[derive(Debug, Default)]
 pub(crate) struct FoundDisk {
@@ -51,17 +56,29 @@ pub(crate) struct FoundDisk {
     is_saved: Mutex<Option<bool>>,
 }
 
-impl FoundDisk {
-    /// Whether a standalone node has the secrets of its last run, without which its entries cannot be named.
-    pub(crate) fn has_secrets(&self) -> bool {
-        !self.saved.domains.is_empty()
-    }
+fn saved_state(disk: &Disk) -> DiskState {
+    let saved = disk.saved_state().map(|it| rmp_serde::from_slice(&it));
+    saved.and_then(Result::ok).unwrap_or_default()
+}
 
+/// The share groups in a state file.
+pub(crate) fn saved_groups(mut state: &[u8]) -> ShareGroups {
+    let skipped = rmp_serde::from_read::<_, DiskState>(&mut state);
+    let groups = skipped.and_then(|_| rmp_serde::from_slice(state));
+    groups.unwrap_or_default()
+}
+
+/// The domains of a standalone node's last run. Blocks.
+pub(crate) fn saved_tags(disk: &Disk) -> Vec<(Sharing, DomainTag)> {
+    let domains = saved_state(disk).domains.into_iter();
+    let tags = domains.map(|(sharing, secret, generation)| (sharing, secret.tag(generation)));
+    tags.collect()
+}
+
+impl FoundDisk {
     /// Reads the saved state, and keeps a member's token only if its disk tier has the same. Blocks.
     pub(crate) fn read(cache: &CacheHandle, data: Option<&Path>, boot: BootId) -> io::Result<Self> {
-        let bytes = cache.disk().and_then(Disk::saved_state);
-        let saved = bytes.and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
-        let saved: DiskState = saved.unwrap_or_default();
+        let saved = cache.disk().map(saved_state).unwrap_or_default();
         let Some(path) = data.map(|data| data.join(TOKEN_FILE)) else {
             return Ok(Self {
                 saved,
@@ -145,8 +162,14 @@ impl ReconcilerShared {
                 .restored
                 .extend(keyring.restored().map(|keys| (sharing.clone(), keys)));
         }
-        let state = rmp_serde::to_vec(&state);
-        let is_safe = disk.save_state(state.unwrap_or_default(), deadline).await;
+        let mut state = rmp_serde::to_vec(&state).unwrap_or_default();
+        let groups: ShareGroups = (self.services.iter())
+            .filter_map(|(service, group)| Some((service.clone(), group.clone()?)))
+            .collect();
+        if self.lanes.is_none() && !groups.is_empty() {
+            state.extend(rmp_serde::to_vec(&groups).unwrap_or_default());
+        }
+        let is_safe = disk.save_state(state, deadline).await;
         let disk = disk.clone();
         let read_back = move || is_safe && disk.saved_state().is_some();
         let read_back = tokio::task::spawn_blocking(read_back);
@@ -244,5 +267,10 @@ mod tests {
         };
         assert_eq!(rmp_serde::to_vec(&state).unwrap(), golden);
         assert_eq!(rmp_serde::from_slice::<DiskState>(&golden).unwrap(), state);
+        assert!(saved_groups(&golden).is_empty());
+
+        let grouped = [&golden[..], b"\x81\xa4chat\xa3all"].concat();
+        assert_eq!(rmp_serde::from_slice::<DiskState>(&grouped).unwrap(), state);
+        assert_eq!(saved_groups(&grouped)["chat"], "all");
     }
 }

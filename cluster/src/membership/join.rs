@@ -9,6 +9,7 @@ use ultrakv_cluster_protocol::metadata::{
     COMMANDS_VERSION, ClusterId, Command, Found, MemberState, Outcome, Secret, ServiceSet, Sharing,
     View,
 };
+use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
 use super::ReconcilerShared;
@@ -162,6 +163,11 @@ impl ReconcilerShared {
     pub(super) async fn ask_in(&self, via: &[NodeId]) -> Result<(), String> {
         let deadline = self.clock.deadline(TRY_WITHIN);
         let joined = self.consensus.join(via, self.about.clone(), deadline).await;
+        let joined = joined.map_err(|error| match error {
+            // That is the response of a seed, and not about this node.
+            ControlError::NotLeader { .. } => ControlError::Unavailable,
+            error => error,
+        });
         let joined = joined.map_err(|error| format!("{error} ({})", error.hint()))?;
         match joined.outcome {
             Outcome::Applied(_) => {

@@ -1,7 +1,7 @@
 //! A node's cluster configuration as plain values. Only [`ClusterPlan::from_settings`] depends on the settings.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub struct MemberPlan {
     pub(crate) steward: StewardRules,
     pub(crate) blocks: BlockOptions,
     pub(crate) directory_bytes_max: u64,
-    /// Whether members keep blocks on disk, even if this one's disk tier could not be opened.
+    /// Whether members keep blocks on disk.
     pub(crate) is_persistent: bool,
     /// Whether clients on its machine reach it through a Unix socket.
     pub(crate) has_local_socket: bool,
@@ -116,6 +116,23 @@ fn quotas(settings: &ultrakv_config::Settings) -> BTreeMap<String, Quota> {
         .collect()
 }
 
+/// `[::]` in place of `0.0.0.0`, if the name that peers dial has only IPv6 addresses.
+fn listen_address(bind: SocketAddr, advertised: Option<&str>) -> SocketAddr {
+    let is_any = bind.ip() == Ipv4Addr::UNSPECIFIED;
+    let Some(advertised) = advertised.filter(|_| is_any) else {
+        return bind;
+    };
+    // A pod's full name may not be in DNS yet, but its first label is in /etc/hosts.
+    let label = advertised.split(['.', ':']).next().unwrap_or_default();
+    let found = advertised.to_socket_addrs();
+    let found = found.or_else(|_| (label, 0).to_socket_addrs());
+    if found.is_ok_and(|mut found| found.all(|address| address.is_ipv6())) {
+        (Ipv6Addr::UNSPECIFIED, bind.port()).into()
+    } else {
+        bind
+    }
+}
+
 fn member(settings: &ClusterSettings, data: PathBuf, is_persistent: bool) -> Option<MemberPlan> {
     let certs = settings.certs.clone()?;
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
@@ -124,8 +141,8 @@ fn member(settings: &ClusterSettings, data: PathBuf, is_persistent: bool) -> Opt
     Some(MemberPlan {
         certs,
         data,
-        bind: settings.bind,
-        bulk_bind: settings.bulk_bind,
+        bind: listen_address(settings.bind, settings.advertise.as_deref()),
+        bulk_bind: listen_address(settings.bulk_bind, settings.bulk_advertise.as_deref()),
         advertise: settings.advertise.clone(),
         bulk_advertise: settings.bulk_advertise.clone(),
         client_address: String::new(),

@@ -59,11 +59,20 @@ impl Parcel {
     }
 }
 
+/// A node that is dialled by its address has no id until it responds.
+fn describe(peer: &NodeId) -> String {
+    if *peer == NodeId::default() {
+        "the node".to_owned()
+    } else {
+        format!("node {peer}")
+    }
+}
+
 /// Why a peer was not asked, or gave no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// Nothing was sent: no address, no connection, or this node is stopping.
-    #[error("node {peer} is unreachable: {reason}")]
+    #[error("{} is unreachable: {reason}", describe(.peer))]
     Unreachable {
         /// Who.
         peer: NodeId,

@@ -20,7 +20,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::backup::operation::Progress;
-use crate::backup::{Archive, Restored, STALL, Summary, received};
+use crate::backup::{Archive, PART_TIME_MAX, Restored, Summary, received};
 use crate::state::AppState;
 
 pub(crate) fn router() -> OpenApiRouter<AppState> {
@@ -91,9 +91,10 @@ async fn export(
 ) -> Result<Response, Problem> {
     timer.set(BACKUP_TIME_MAX);
     let chunks = state.backups.export(selection.service.as_deref()).await;
-    timer.set(STALL);
+    // A caller that uploads the archive reads nothing while it sends a part.
+    timer.set(PART_TIME_MAX);
     let chunks = chunks?
-        .inspect_ok(move |_| timer.set(STALL))
+        .inspect_ok(move |_| timer.set(PART_TIME_MAX))
         .inspect_err(|error| tracing::warn!(%error, "a backup was aborted"));
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream"),

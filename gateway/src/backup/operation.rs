@@ -42,6 +42,8 @@ impl Progress {
 pub(crate) struct Backups {
     pub(super) cluster: ClusterHandle,
     pub(super) settings: Arc<Settings>,
+    /// Why the last scheduled backup failed, while this node runs the schedule.
+    pub(crate) schedule_error: watch::Sender<Option<BackupError>>,
     permit: Arc<Semaphore>,
     progress: watch::Sender<Progress>,
 }
@@ -80,6 +82,7 @@ impl Backups {
         Self {
             cluster,
             settings,
+            schedule_error: watch::Sender::new(None),
             permit: Arc::new(Semaphore::new(1)),
             progress: watch::Sender::new(Progress::new("idle", 0)),
         }
@@ -174,6 +177,7 @@ impl Backups {
         let mut spool = File::from_std(tempfile::tempfile_in(self.spool_folder())?);
         let mut chunks = running.meter("verifying", bytes, chunks);
         let summary = copy(&mut chunks, &mut spool).await?;
+        self.cluster.check_fit(&summary, service.as_deref())?;
         spool.rewind().await?;
         let chunks = running.meter("restoring", summary.bytes, file_chunks(spool));
         let cluster = self.cluster.clone();

@@ -40,16 +40,16 @@ async fn run(backups: &Backups) {
     let interval = backups.settings.backup.interval;
     loop {
         tokio::time::sleep(interval.min(CHECK_EVERY)).await;
-        if !backups.cluster.is_leader() {
-            continue;
+        let mut failure = None;
+        if backups.cluster.is_leader() {
+            failure = back_up_if_due(backups, interval).await.err();
         }
-        match back_up_if_due(backups, interval).await {
-            Ok(()) | Err(BackupError::Running) => {}
-            Err(error) => {
-                counter!(SCHEDULED, "outcome" => "failed").increment(1);
-                tracing::error!(%error, code = error.code(), "a scheduled backup failed");
-                tokio::time::sleep(interval.min(RETRY_AFTER)).await;
-            }
+        let failure = failure.filter(|error| *error != BackupError::Running);
+        backups.schedule_error.send_replace(failure.clone());
+        if let Some(error) = failure {
+            counter!(SCHEDULED, "outcome" => "failed").increment(1);
+            tracing::error!(%error, code = error.code(), "a scheduled backup failed");
+            tokio::time::sleep(interval.min(RETRY_AFTER)).await;
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! An archive is verified while it is written, and appears under its name only when it is complete.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,15 +10,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path as ObjectPath;
-use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, WriteMultipart};
+use object_store::{ObjectStore as _, ObjectStoreExt as _};
 use serde::Serialize;
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use ultrakv_actors::UnixMs;
 
-use super::{BackupError, Chunks, Summary, Verifier, received};
+use super::s3::{Bucket, s3_error};
+use super::{BackupError, Chunks, Summary, Verifier, verify};
 
 const PREFIX: &str = "ultrakv-";
 const SUFFIX: &str = ".ukvb";
@@ -26,9 +27,6 @@ const TIME_BYTES: usize = 24;
 const READ_BYTES: usize = 1 << 20;
 /// An archive leaves this much of a disk free, or a 20th of a small one: the Raft log may be on it too.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// S3 takes 10 000 parts, so an archive can have 312 GiB.
-const PART_BYTES: usize = 32 << 20;
-const PARTS_IN_FLIGHT: usize = 2;
 /// One of these groups must be complete. Otherwise the client would fall back to an instance metadata service that nobody named.
 const CREDENTIAL_VARIABLES: [&[&str]; 5] = [
     &["AWS_ACCESS_KEY_ID"],
@@ -48,7 +46,7 @@ pub struct Location(Backend);
 #[derive(Clone)]
 enum Backend {
     Local(PathBuf),
-    S3(Arc<AmazonS3>, ObjectPath),
+    S3(Arc<Bucket>, ObjectPath),
 }
 
 /// An archive in a folder, as its name describes it.
@@ -70,7 +68,7 @@ pub struct Archive {
 pub struct Retention {
     /// All that are younger than this.
     pub age: Duration,
-    /// So many of the newest of the whole cluster, and of each service.
+    /// So many of the newest intact ones of the whole cluster, and of each service.
     pub newest: usize,
 }
 
@@ -115,13 +113,6 @@ fn is_plain(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || "._-".contains(letter)
 }
 
-fn s3_error(error: object_store::Error) -> BackupError {
-    match error {
-        object_store::Error::NotFound { .. } => BackupError::NotFound,
-        error => BackupError::Storage(error.to_string()),
-    }
-}
-
 fn read_error(error: io::Error) -> BackupError {
     match error.kind() {
         io::ErrorKind::NotFound => BackupError::NotFound,
@@ -159,17 +150,7 @@ impl Location {
         }
         let key =
             ObjectPath::parse(key).map_err(|error| BackupError::Location(error.to_string()))?;
-        // The default of 30 s covers a whole download.
-        let store = AmazonS3Builder::from_env()
-            .with_bucket_name(bucket)
-            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "24h")
-            .with_config(
-                AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout),
-                "2m",
-            )
-            .build();
-        let store = store.map_err(|error| BackupError::Location(error.to_string()))?;
-        Ok(Self(Backend::S3(Arc::new(store), key)))
+        Ok(Self(Backend::S3(Arc::new(Bucket::new(bucket)?), key)))
     }
 
     /// The archive with this name in this folder.
@@ -204,6 +185,7 @@ impl Location {
             }
             Backend::S3(store, prefix) => {
                 let listed = store
+                    .client
                     .list_with_delimiter(Some(prefix))
                     .await
                     .map_err(s3_error)?;
@@ -228,14 +210,40 @@ impl Location {
         retention: Retention,
         now: UnixMs,
     ) -> Result<Vec<Archive>, BackupError> {
-        let expired = expired(&self.list().await?, retention, now);
+        let (archives, mut expired) = (self.list().await?, Vec::new());
+        for service in BTreeSet::from_iter(archives.iter().map(|archive| &archive.service)) {
+            let mut rest = Vec::from_iter(archives.iter().filter(|it| it.service == *service));
+            let old = rest.partition_point(|archive| archive.age(now) >= retention.age);
+            let mut missing = retention.newest;
+            // Verifying reads whole archives, so it is done only while one could be deleted.
+            while old > 0
+                && (1..rest.len()).contains(&missing)
+                && let Some(newest) = rest.pop()
+            {
+                missing -= usize::from(self.is_intact(newest).await?);
+            }
+            if missing == 0 {
+                expired.extend(rest.into_iter().take(old).rev().cloned());
+            }
+        }
         for archive in &expired {
             match self.join(&archive.name).0 {
                 Backend::Local(path) => fs::remove_file(path).await?,
-                Backend::S3(store, key) => store.delete(&key).await.map_err(s3_error)?,
+                Backend::S3(store, key) => store.client.delete(&key).await.map_err(s3_error)?,
             }
         }
         Ok(expired)
+    }
+
+    async fn is_intact(&self, archive: &Archive) -> Result<bool, BackupError> {
+        let (_, chunks) = self.join(&archive.name).read().await?;
+        match verify(chunks).await {
+            Err(error @ (BackupError::Damaged(_) | BackupError::Newer(_))) => {
+                tracing::warn!(name = archive.name, %error, "an archive does not count as kept");
+                Ok(false)
+            }
+            verified => verified.map(|_| true),
+        }
     }
 
     /// The size and the bytes of this archive.
@@ -254,11 +262,7 @@ impl Location {
                 }
                 Ok((metadata.len(), file_chunks(file)))
             }
-            Backend::S3(store, key) => {
-                let object = store.get(key).await.map_err(s3_error)?;
-                let bytes = object.meta.size;
-                Ok((bytes, received(object.into_stream())))
-            }
+            Backend::S3(bucket, key) => bucket.download(key).await,
         }
     }
 
@@ -269,50 +273,9 @@ impl Location {
     pub async fn write(&self, mut chunks: Chunks) -> Result<Summary, BackupError> {
         match &self.0 {
             Backend::Local(path) => write_file(path, &mut chunks).await,
-            Backend::S3(store, key) => {
-                let upload = store.put_multipart(key).await.map_err(s3_error)?;
-                let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
-                let uploaded = upload_parts(&mut chunks, &mut upload).await;
-                if uploaded.is_ok() {
-                    upload.finish().await.map_err(s3_error)?;
-                } else if let Err(error) = upload.abort().await {
-                    tracing::warn!(%error, "failed to abort the upload of a backup");
-                }
-                uploaded
-            }
+            Backend::S3(bucket, key) => bucket.upload(key, chunks).await,
         }
     }
-}
-
-/// Those of the archives, which are ordered by age, that are not retained.
-fn expired(archives: &[Archive], retention: Retention, now: UnixMs) -> Vec<Archive> {
-    let mut newer = std::collections::BTreeMap::new();
-    let mut expired = Vec::new();
-    for archive in archives.iter().rev() {
-        let count = newer.entry(&archive.service).or_insert(0_usize);
-        if *count >= retention.newest && archive.age(now) >= retention.age {
-            expired.push(archive.clone());
-        }
-        *count += 1;
-    }
-    expired
-}
-
-async fn upload_parts(
-    chunks: &mut Chunks,
-    upload: &mut WriteMultipart,
-) -> Result<Summary, BackupError> {
-    let mut verifier = Verifier::default();
-    while let Some(chunk) = chunks.next().await {
-        let chunk = chunk?;
-        verifier.update(&chunk)?;
-        upload
-            .wait_for_capacity(PARTS_IN_FLIGHT)
-            .await
-            .map_err(s3_error)?;
-        upload.write(&chunk);
-    }
-    verifier.finish()
 }
 
 async fn write_file(path: &Path, chunks: &mut Chunks) -> Result<Summary, BackupError> {
@@ -388,23 +351,5 @@ mod tests {
         );
         assert_eq!(Archive::parse(&named.name.replace("a_b", "/../b"), 1), None);
         assert_eq!(Archive::parse("ultrakv-mine.ukvb", 1), None);
-    }
-
-    #[test]
-    fn pruning_keeps_young_archives_and_the_newest_of_each_kind() {
-        let archives = [
-            archive(1, Some("a")),
-            archive(2, None),
-            archive(95, None),
-            archive(96, None),
-        ];
-        let retention = Retention {
-            age: Duration::from_millis(10),
-            newest: 1,
-        };
-        assert_eq!(
-            expired(&archives, retention, UnixMs(100)),
-            [archive(2, None)]
-        );
     }
 }

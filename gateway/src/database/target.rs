@@ -37,10 +37,19 @@ impl Target {
         let (mut mode, mut authority, mut others) = (None, None, Vec::new());
         for option in query.split('&').filter(|option| !option.is_empty()) {
             match option.split_once('=') {
+                Some(("ssl", "true")) => mode = Some("require"),
                 // `ssl` is asyncpg's name for it.
                 Some(("sslmode" | "ssl", value)) => mode = Some(value),
                 Some(("sslrootcert", value)) => authority = Some(value),
-                _ => others.push(option),
+                // The driver has no GSSAPI, always uses UTF-8, and always sends the host name.
+                Some(("gssencmode", "disable" | "prefer") | ("client_encoding" | "sslsni", _)) => {}
+                Some(("keepalives_count", count)) => {
+                    others.push(format!("keepalives_retries={count}"))
+                }
+                Some((key @ "target_session_attrs", "primary")) => {
+                    others.push(format!("{key}=read-write"))
+                }
+                _ => others.push(option.to_owned()),
             }
         }
         let url = format!("{credentials}{address}?{}", others.join("&"));
@@ -97,6 +106,15 @@ mod tests {
         assert_eq!(target.trust, Trust::Named(Some("/ca.pem".into())));
         let plain = Target::parse("postgresql://db").expect("a valid URL");
         assert_eq!(plain.config.get_ssl_mode(), SslMode::Prefer);
+    }
+
+    #[test]
+    fn options_of_libpq_are_translated() {
+        let url = "postgresql://db?ssl=true&gssencmode=disable&client_encoding=utf8&sslsni=1&keepalives_count=4&target_session_attrs=primary";
+        let config = Target::parse(url).expect("a valid URL").config;
+        assert_eq!(config.get_ssl_mode(), SslMode::Require);
+        assert_eq!(config.get_keepalives_retries(), Some(4));
+        assert!(Target::parse("postgresql://db?gssencmode=require").is_err());
     }
 
     #[test]

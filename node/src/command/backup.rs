@@ -91,7 +91,7 @@ async fn create(arguments: &TransferArguments) -> Result<(), Failure> {
 async fn verify(arguments: &LocationArguments) -> Result<(), Failure> {
     let location = Location::parse(&arguments.location).map_err(failure)?;
     let (total_bytes, chunks) = location.read().await.map_err(failure)?;
-    let (mut gauge, mut done_bytes) = (Gauge::new(BAR, "verified"), 0);
+    let (mut gauge, mut done_bytes) = (Gauge::new(BAR, "read"), 0);
     let chunks = chunks.map_ok(move |chunk| {
         done_bytes += u64::try_from(chunk.len()).unwrap_or(0);
         gauge.show(done_bytes, total_bytes);
@@ -159,7 +159,7 @@ async fn show_progress(client: &NodeClient) {
             phase = now.phase;
             let done = match phase.as_str() {
                 "exporting" => Some("exported"),
-                "verifying" => Some("verified"),
+                "verifying" => Some("read"),
                 "restoring" => Some("restored"),
                 _ => None,
             };

@@ -316,6 +316,10 @@ impl Members {
         Ok((former != Some(boot)).then_some(former))
     }
 
+    pub(super) fn set_disk(&mut self, life: Incarnation, disk: u64) -> Result<(), Refusal> {
+        self.life(life).map(|record| record.disk = disk)
+    }
+
     /// The record of a present life.
     fn life(&mut self, life: Incarnation) -> Result<&mut MemberRecord, Refusal> {
         let record = self.0.get_mut(&life.node).ok_or(Refusal::UnknownMember)?;

@@ -55,6 +55,12 @@ impl Secret {
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
+
+    /// The tag of its domain at a generation.
+    #[must_use]
+    pub fn tag(&self, generation: u64) -> DomainTag {
+        DomainTag(DomainSecret::from_bytes(self.0).tag(generation))
+    }
 }
 
 impl fmt::Debug for Secret {
@@ -135,7 +141,7 @@ impl Keyring {
     /// What nodes call the domain at a generation among themselves.
     #[must_use]
     pub fn tag(&self, generation: u64) -> DomainTag {
-        DomainTag(DomainSecret::from_bytes(self.secret.0).tag(generation))
+        self.secret.tag(generation)
     }
 
     /// A key for one purpose, the same on every node, and of no use for any other. No purge changes it.

@@ -191,6 +191,34 @@ impl State {
         self.step(index, command)
     }
 
+    /// Turns this replica into the state of a new cluster, whose only member is `node` with a new Raft store. The others are
+    /// forgotten.
+    ///
+    /// # Errors
+    /// If `node` is not a member.
+    pub fn force_new_cluster(
+        &mut self,
+        cluster: ClusterId,
+        node: NodeId,
+        disk: u64,
+    ) -> Result<(), Refusal> {
+        let core = &mut self.view.core;
+        let (members, index) = (Arc::clone(&core.members), core.applied_index);
+        let boot = members.get(node).ok_or(Refusal::UnknownMember)?.boot;
+        Arc::make_mut(&mut core.members).set_disk(Incarnation { node, boot }, disk)?;
+        core.founded = core.founded.map(|found| Found { cluster, ..found });
+        core.revision += 1;
+        for (other, record) in members.present().filter(|(other, _)| *other != node) {
+            let life = Incarnation {
+                node: other,
+                boot: record.boot,
+            };
+            self.node_down(index, life, record.changed_index);
+            self.member_leave(index, life);
+        }
+        Ok(())
+    }
+
     fn step(&mut self, index: u64, command: &Command) -> Outcome {
         let core = &mut self.view.core;
         if let Command::Found(found) = command {

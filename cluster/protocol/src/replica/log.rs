@@ -124,6 +124,18 @@ impl LogImage {
         (owner == node).then_some(id)
     }
 
+    /// The member that the log belongs to; `None` for a standalone node.
+    #[must_use]
+    pub fn member(&self) -> Option<NodeId> {
+        self.start?.1
+    }
+
+    /// The put of each entry in the complete copies.
+    pub fn entries(&self) -> impl Iterator<Item = &Record> {
+        let copies = self.copies.values();
+        copies.flat_map(|(_, entries)| entries.values())
+    }
+
     /// The highest epoch that was reserved.
     #[must_use]
     pub const fn reserved(&self) -> Epoch {

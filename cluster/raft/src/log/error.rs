@@ -44,13 +44,13 @@ impl LogError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Disk(_) => {
-                "check the disk; if it is lost, wipe the store and rejoin as a new learner"
+                "check the disk; if it is lost, run `ultrakv storage discard`, empty node.data and join again"
             }
             Self::Corrupt { .. } => {
-                "wipe the store and rejoin as a new learner: this member's votes are lost"
+                "if the other members run, run `ultrakv storage discard`, empty node.data and join again"
             }
             Self::Version { .. } => {
-                "run the build that wrote it, or wipe the store and rejoin as a new learner"
+                "run the build that wrote it, or run `ultrakv storage discard`, empty node.data and join again"
             }
             Self::Closed => {
                 "look for the first error of this store in the log, and restart the node"

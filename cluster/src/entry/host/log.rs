@@ -4,7 +4,6 @@
 //! The image is always current. So a full queue, an I/O error and compaction have one remedy: the file is rewritten from it.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,6 +22,7 @@ use ultrakv_wire::NodeId;
 use super::EntryHost;
 use super::extension::ExtensionMsg;
 use crate::membership::worker::Failed;
+use crate::storage::Marker;
 
 const READY: &str = "ultrakv_entry_log_ready";
 const KIBIBYTES: &str = "ultrakv_entry_log_kibibytes";
@@ -45,6 +45,8 @@ pub(crate) struct EntryLog {
     journal: Mutex<Journal>,
     synced: AtomicU64,
     is_failing: AtomicBool,
+    /// Whether some slot could not be restored, because its entries exceed `cache.entry_bytes_max`.
+    pub(crate) is_over_budget: AtomicBool,
     appended: Notify,
 }
 
@@ -58,56 +60,52 @@ struct State {
     position: u64,
     /// The position of the last reservation of an epoch.
     reserved_at: u64,
-}
-
-fn encode(record: LogRecord) -> Vec<u8> {
-    // It cannot fail; an empty record would be read as damage.
-    rmp_serde::to_vec(&record).unwrap_or_default()
+    has_held_entries: bool,
+    /// `None` once it is written.
+    marker: Option<Marker>,
 }
 
 impl EntryLog {
-    /// Loads the log of a member, or with `None` of a standalone node. It starts empty under `new_id` if it is damaged, belongs to
-    /// another node or is not to be kept. Blocks.
-    pub(crate) fn open(
+    /// Continues the log with this id, of a member or of a standalone node. Without an id it starts empty, under `new_id`. Blocks.
+    pub(crate) fn new(
         journal: Journal,
-        member: Option<NodeId>,
-        is_kept: bool,
+        mut image: LogImage,
+        marker: Marker,
+        (id, member): (Option<BootId>, Option<NodeId>),
         new_id: BootId,
-    ) -> io::Result<Self> {
+    ) -> Self {
         describe_gauge!(READY, "1 if the entry log can be written");
         describe_gauge!(KIBIBYTES, "Size of the entry log");
         describe_counter!(ERRORS, "Failed writes of the entry log, and damaged files");
-        let mut image = LogImage::default();
-        let is_intact = journal.load(|bytes| {
-            let record = rmp_serde::from_slice::<LogRecord>(bytes);
-            record.map(|record| image.apply(&record)).is_ok()
-        })?;
-        let lacks_secrets = !is_kept && image.id(member).is_some();
-        counter!(ERRORS).increment(u64::from(!is_intact || lacks_secrets));
-        if !is_intact {
-            tracing::error!("the entry log is damaged; this node starts without its entries");
-        } else if lacks_secrets {
-            tracing::error!(
-                "the state file is missing or damaged; this node starts without its entries"
-            );
-        }
-        let id = image.id(member).filter(|_| is_intact && is_kept);
         if id.is_none() {
             image.apply(&LogRecord::Start(new_id, member));
         }
+        let has_held_entries = image.entries().next().is_some();
         let log = Self {
             id: id.unwrap_or(new_id),
             state: Mutex::new(State {
+                has_held_entries,
+                marker: Some(marker),
                 image,
                 ..State::default()
             }),
             journal: Mutex::new(journal),
             synced: AtomicU64::new(0),
             is_failing: AtomicBool::new(false),
+            is_over_budget: AtomicBool::new(false),
             appended: Notify::new(),
         };
         log.flush();
-        Ok(log)
+        log
+    }
+
+    pub(crate) fn count_damage(is_damaged: bool) {
+        counter!(ERRORS).increment(u64::from(is_damaged));
+    }
+
+    pub(crate) fn encode(record: LogRecord) -> Vec<u8> {
+        // It cannot fail; an empty record would be read as damage.
+        rmp_serde::to_vec(&record).unwrap_or_default()
     }
 
     /// What the cluster should know about it.
@@ -156,6 +154,7 @@ impl EntryLog {
             LogRecord::Write { record, .. } => record.bytes(),
             _ => size_of::<LogRecord>(),
         };
+        state.has_held_entries |= matches!(record, LogRecord::Write { .. });
         state.position += 1;
         state.queued_bytes = state.queued_bytes.saturating_add(bytes);
         if state.queued_bytes > QUEUE_BYTES_MAX {
@@ -187,13 +186,20 @@ impl EntryLog {
         let queue = queue.filter(|_| !journal.needs_rewrite());
         let image = queue.is_none().then(|| state.image.clone());
         let position = state.position;
+        let marker = state.marker.clone().filter(|_| state.has_held_entries);
         state.queued_bytes = 0;
         drop(state);
         let written = match (image, queue.unwrap_or_default()) {
-            (Some(image), _) => journal.rewrite(image.records().map(encode)),
+            (Some(image), _) => journal.rewrite(image.records().map(Self::encode)),
             (None, queue) if queue.is_empty() => Ok(()),
-            (None, queue) => journal.append(queue.into_iter().map(encode)),
+            (None, queue) => journal.append(queue.into_iter().map(Self::encode)),
         };
+        if let Some(marker) = marker.filter(|_| written.is_ok()) {
+            self.state.lock().marker = None;
+            if let Err(error) = marker.write(self.id) {
+                tracing::warn!(%error, "cannot write to node.data; a start without the entry log will not be noticed");
+            }
+        }
         match &written {
             Ok(()) => self.synced.store(position, Ordering::SeqCst),
             Err(error) => {

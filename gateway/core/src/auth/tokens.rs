@@ -219,7 +219,9 @@ impl fmt::Debug for Tokens {
 /// The warning about a file of secrets that others on the machine may read.
 pub(super) fn exposed(key: &str, path: &Path) -> Option<Warning> {
     let mode = fs::metadata(path).ok()?.permissions().mode() & 0o777;
-    (mode & 0o077 != 0).then(|| Warning {
+    // Only a container's own processes see its secrets. Kubernetes mounts them with mode 440, and Compose with the host's.
+    let is_mounted = mode == 0o440 || path.starts_with("/run/secrets");
+    (mode & 0o077 != 0 && !is_mounted).then(|| Warning {
         code: MODE_CODE,
         key: key.to_owned(),
         origin: Origin::Default,
@@ -344,6 +346,7 @@ mod tests {
             assert_eq!(warning.is_some(), warned, "{mode:o}");
         };
         check(0o600, false);
+        check(0o440, false);
         check(0o640, true);
         check(0o604, true);
         let missing = Tokens::read(&folder.path().join("none"), &services());

@@ -40,10 +40,14 @@ fn quorum(status: &ClusterStatus) -> Vec<Finding> {
     let mut found = Vec::new();
     let quorum = status.quorum;
     if !quorum.held {
-        let detail = format!(
-            "this node hears no leader with a majority ({} of {} voters), so entries and cluster changes are refused",
-            quorum.needed, quorum.voters
-        );
+        let cause = match quorum.voters {
+            0 => "has not joined a cluster".to_owned(),
+            voters => format!(
+                "hears no leader with a majority ({} of {voters} voters)",
+                quorum.needed
+            ),
+        };
+        let detail = format!("this node {cause}, so entries and cluster changes are refused");
         let advice = "start the members that are missing, and check that they reach each other at cluster.bind (UDP)";
         found.push(Finding::problem("quorum", "quorum_lost", detail, advice));
     } else if status.slots_ownerless > 0 {

@@ -37,6 +37,27 @@ pub(super) fn findings(state: &AppState, figures: &Figures, gpus: &GpuReport) ->
         ));
     }
     disk(&mut found, state, figures);
+    if let Some(check) = figures.checks.iter().find(|it| it.name == "entries") {
+        let (detail, advice) = (
+            check.detail.clone(),
+            "raise cache.entry_bytes_max and restart",
+        );
+        found.push(Finding::problem(
+            "memory",
+            "entries_unavailable",
+            detail,
+            advice,
+        ));
+    }
+    if let Some(error) = &*state.backups.schedule_error.borrow() {
+        let detail = format!("the last scheduled backup failed: {error}");
+        found.push(Finding::problem(
+            "disk",
+            "backup_failing",
+            detail,
+            error.hint(),
+        ));
+    }
     found
 }
 

@@ -121,12 +121,14 @@ fn throttle(job: &JobReport) -> String {
 /// The cluster in a few lines. Read from the answer's fields, so that a node of another version can be asked.
 pub(super) fn status(status: &Value) -> Vec<Vec<String>> {
     let text = |path: &str| status.pointer(path).map_or_else(|| "-".to_owned(), plain);
-    let quorum = format!(
-        "{} of {} voters reachable, {} needed",
-        text("/quorum/reachable"),
-        text("/quorum/voters"),
-        text("/quorum/needed")
-    );
+    let quorum = match text("/quorum/voters").as_str() {
+        "0" => "none: this node has not joined a cluster".to_owned(),
+        voters => format!(
+            "{} of {voters} voters reachable, {} needed",
+            text("/quorum/reachable"),
+            text("/quorum/needed")
+        ),
+    };
     let row = |label: &str, value: String| vec![label.to_owned(), value];
     vec![
         row(

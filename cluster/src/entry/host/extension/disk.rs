@@ -1,6 +1,7 @@
 //! The shard extension's use of the entry log, and its claims of slots without an owner, which a log may have to restore.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use ultrakv_actors::{DomainTag, GuestWorld};
 use ultrakv_cluster_protocol::Epoch;
@@ -23,7 +24,6 @@ pub(super) struct Logging {
     syncing: BTreeSet<u16>,
     synced: u64,
     pub(super) is_closed: bool,
-    has_warned: bool,
 }
 
 /// The log, for one event.
@@ -82,19 +82,21 @@ impl Logging {
         if self.is_closed {
             return;
         }
-        let mut log = ShardLog {
+        let mut shard_log = ShardLog {
             log,
             shared,
             required: &self.required,
             retired,
         };
-        replica.handle_logged((slot, event), &mut log, world, effects);
+        replica.handle_logged((slot, event), &mut shard_log, world, effects);
         mark(&mut self.syncing, slot, replica.awaits_sync());
         let is_alone = |it: &Ownership| matches!(*it.in_sync, [one] if one.node == shared.plan.me);
         // A replica that has failed is restless, and one that is only not in sync is not.
         let has_failed = !replica.is_member() && !replica.is_joining() && replica.is_restless();
-        if has_failed && !self.has_warned && replica.ownership().is_some_and(is_alone) {
-            self.has_warned = true;
+        if has_failed
+            && replica.ownership().is_some_and(is_alone)
+            && !log.is_over_budget.swap(true, Ordering::Relaxed)
+        {
             tracing::error!(
                 slot,
                 "the entries on disk do not fit in memory; raise cache.entry_bytes_max and restart"

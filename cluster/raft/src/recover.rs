@@ -1,0 +1,98 @@
+//! Makes a new cluster from the store of one stopped member, after its cluster has lost its majority for good.
+//!
+//! The cluster and the store get new ids, so the old members can neither join it nor send it their log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftStateMachine as _};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use ultrakv_actors::{Clock, Entropy};
+use ultrakv_cluster_protocol::metadata::{ClusterId, State, View};
+use ultrakv_wire::NodeId;
+
+use crate::handle::log_folder;
+use crate::log::LogStore;
+use crate::machine::Feeder;
+use crate::registry::{Published, Registry};
+use crate::snapshot::SnapshotFile;
+use crate::types::{Addresses, LogId, Membership, RaftId, SnapshotMeta, StoredMembership, Vote};
+
+/// Log items that are applied at a time.
+const STEP_ITEMS: u64 = 256;
+
+/// Replaces the store in `folder` atomically, and returns the new metadata. The old store moves to `aside`. Blocks.
+///
+/// # Errors
+/// If the store is in use, damaged or not that of `node`. It is then unchanged.
+pub async fn force_new_cluster(
+    folder: &Path,
+    aside: &Path,
+    node: NodeId,
+    clock: &Clock,
+) -> io::Result<View> {
+    let entropy = Entropy::machine();
+    let open = |folder| LogStore::open(&log_folder(folder), &entropy, clock.clone());
+    let old = open(folder).map_err(io::Error::other)?;
+    let old_disk = old.disk_id();
+    let (mut state, last) = replay(old, folder).await?;
+    let view = state.view();
+    if view.members().get(node).map(|it| it.disk) != Some(old_disk) {
+        return Err(io::Error::other("it belongs to another member"));
+    }
+
+    let snapshots = aside.join("snapshots");
+    fs::create_dir(aside)?;
+    fs::create_dir(&snapshots)?;
+    let mut log = open(aside).map_err(io::Error::other)?;
+    let disk = log.disk_id();
+    let cluster = ClusterId(u128::from_le_bytes(
+        entropy.draw().map_err(io::Error::other)?,
+    ));
+    let forced = state.force_new_cluster(cluster, node, disk);
+    forced.map_err(|refusal| io::Error::other(refusal.to_string()))?;
+
+    let id = RaftId { node, disk };
+    let voters = Membership::new(
+        vec![BTreeSet::from([id])],
+        BTreeMap::from([(id, Addresses::default())]),
+    );
+    let meta = SnapshotMeta {
+        last_log_id: Some(last),
+        last_membership: StoredMembership::new(Some(last), voters),
+        snapshot_id: format!("{last}-{cluster}"),
+    };
+    let mut freeze = state.freeze().map_err(io::Error::other)?;
+    let chunks = std::iter::from_fn(|| freeze.next_chunk().map(Into::into));
+    let snapshot = SnapshotFile::current(&snapshots);
+    snapshot.write(&meta, chunks)?;
+    snapshot.sync()?;
+    let vote = Vote::new(last.leader_id.term + 1, id);
+    log.save_vote(&vote).await.map_err(io::Error::other)?;
+    log.purge(last).await.map_err(io::Error::other)?;
+    drop(log);
+
+    renameat_with(CWD, folder, CWD, aside, RenameFlags::EXCHANGE)?;
+    fs::File::open(folder.join(".."))?.sync_all()?;
+    Ok(state.view())
+}
+
+/// The state after the whole log. Its last items may have been committed without this member learning of it.
+async fn replay(mut log: LogStore, folder: &Path) -> io::Result<(State, LogId)> {
+    let published = Published::new();
+    let registry = Registry::new(Arc::clone(&published));
+    let mut feeder = Feeder::open(&folder.join("snapshots"), log.purged(), registry)?;
+    loop {
+        let (last, _) = feeder.applied_state().await.map_err(io::Error::other)?;
+        let next = last.map_or(0, |last| last.index + 1);
+        let items = log.try_get_log_entries(next..next + STEP_ITEMS).await;
+        let items = items.map_err(io::Error::other)?;
+        if items.is_empty() {
+            let last = last.ok_or_else(|| io::Error::other("it holds no cluster"))?;
+            return Ok((State::resume(View::clone(&published.view())), last));
+        }
+        feeder.apply(items).await.map_err(io::Error::other)?;
+    }
+}

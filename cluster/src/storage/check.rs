@@ -1,0 +1,148 @@
+//! Decides at a start whether the entry log is the right one, and can be used.
+
+use std::time::Duration;
+
+use ultrakv_actors::{Disk, Journal, Node};
+use ultrakv_cache::SLOT_COUNT;
+use ultrakv_cluster_protocol::metadata::{Sharing, View};
+use ultrakv_cluster_protocol::replica::LogImage;
+use ultrakv_cluster_raft::Consensus;
+use ultrakv_wire::NodeId;
+
+use super::{Folders, StorageError, read_image, unexpired};
+use crate::ClusterPlan;
+use crate::entry::EntryLog;
+use crate::membership::{saved_groups, saved_tags};
+use crate::network::dispatch::Transports;
+
+/// How long a member with a damaged log waits for the others to connect.
+const PEERS_WITHIN: Duration = Duration::from_secs(30);
+const PEERS_EVERY: Duration = Duration::from_millis(200);
+
+/// Loads the entry log; `None` for a node without a disk tier. Blocks.
+pub(crate) fn load(
+    plan: &ClusterPlan,
+    folders: &Folders,
+    node: &Node,
+    consensus: &Consensus,
+    transports: Option<&Transports>,
+) -> Result<Option<EntryLog>, StorageError> {
+    let (marker, cache, now) = (folders.marker(), node.cache(), node.clock().unix().0);
+    let member = plan.member.as_ref().map(|_| consensus.node());
+    let Some(disk) = cache.disk() else {
+        // A folder that cannot be locked is another node's.
+        let unused = folders.journal().ok().flatten();
+        let unused = unused.as_ref().map(read_image).transpose()?;
+        let unused = unused.filter(|(image, _)| image.member() == member);
+        let has_entries = unused.is_some_and(|(image, _)| unexpired(&image, now).next().is_some());
+        if has_entries || marker.read().is_some() {
+            return Err(StorageError::Disabled);
+        }
+        return Ok(None);
+    };
+    let journal = disk.journal();
+    let (mut image, damage) = read_image(&journal)?;
+    let has_entries = unexpired(&image, now).next().is_some();
+    let owner = image.member();
+    if has_entries && owner != member && image.id(owner).is_some() {
+        let owner = owner.map_or("a standalone node".to_owned(), |it| format!("member {it}"));
+        return Err(StorageError::OtherNode(owner));
+    }
+    if has_entries && member.is_some() && consensus.is_pristine() {
+        return Err(StorageError::NoMetadata);
+    }
+    if member.is_none() && !damage.is_none() {
+        return Err(StorageError::Damaged);
+    } else if !damage.lost.is_empty() {
+        give_up(&journal, folders, consensus, transports)?;
+        image = LogImage::default();
+    } else if marker.read().is_some_and(|id| Some(id) != image.id(member)) {
+        return Err(StorageError::Missing);
+    } else if damage.repaired > 0 {
+        tracing::warn!(places = damage.repaired, "repaired the entry log");
+    }
+    let is_named = member.is_some() || check_domains(plan, disk, &image, now)?;
+    let id = image.id(member).filter(|_| is_named);
+    if id.is_none() {
+        marker.remove()?;
+    }
+    let log = EntryLog::new(journal, image, marker, (id, member), node.boot_id());
+    EntryLog::count_damage(!damage.is_none());
+    Ok(Some(log))
+}
+
+/// Sets a member's damaged log aside, once running members have all its slots. A member dials only after its own log has passed
+/// this check, so two damaged ones never count on each other.
+fn give_up(
+    journal: &Journal,
+    folders: &Folders,
+    raft: &Consensus,
+    transports: Option<&Transports>,
+) -> Result<(), StorageError> {
+    let deadline = raft.clock().deadline(PEERS_WITHIN);
+    loop {
+        let peers = transports.into_iter().flat_map(|it| it.quic.peers());
+        let running: Vec<NodeId> = peers
+            .filter(|it| it.inbound > 0)
+            .map(|it| it.node)
+            .collect();
+        let view = raft.view();
+        let is_covered = |slot| {
+            !holds(&view, slot, raft.node()) || running.iter().any(|node| holds(&view, slot, *node))
+        };
+        if (0..SLOT_COUNT).all(is_covered) {
+            break;
+        }
+        if deadline.passed(raft.clock().now()) {
+            return Err(StorageError::Damaged);
+        }
+        std::thread::sleep(PEERS_EVERY);
+    }
+    folders.marker().remove()?;
+    let file = journal.set_aside("damaged")?;
+    tracing::error!(
+        file,
+        "the entry log is damaged; copying the entries from the other members"
+    );
+    Ok(())
+}
+
+/// Whether a node has the current entries of a slot, in memory or in its log.
+pub(super) fn holds(view: &View, slot: u16, node: NodeId) -> bool {
+    let in_sync = view.slots().get(slot).map(|it| &it.ownership.in_sync);
+    view.is_log_current(slot, node) || in_sync.into_iter().flatten().any(|it| it.node == node)
+}
+
+/// Checks that a standalone node can name all its entries, and returns whether it has the secrets of its last run.
+fn check_domains(
+    plan: &ClusterPlan,
+    disk: &Disk,
+    image: &LogImage,
+    now: u64,
+) -> Result<bool, StorageError> {
+    let saved = saved_tags(disk);
+    if saved.is_empty() && unexpired(image, now).next().is_some() {
+        return Err(StorageError::NoSecrets);
+    }
+    let groups = saved_groups(&disk.saved_state().unwrap_or_default());
+    // A service that is left out finds its group's entries when it returns. One that moves would miss them.
+    let has_moved = |group: &String| {
+        let mut members = groups.iter().filter(|(_, saved)| *saved == group);
+        members
+            .any(|(it, _)| (plan.services.get(it)).is_some_and(|now| now.as_ref() != Some(group)))
+    };
+    let is_used = |sharing: &Sharing| match sharing {
+        Sharing::Alone(service) => plan.services.get(service) == Some(&None),
+        Sharing::Group(group) => {
+            !has_moved(group) && plan.services.values().flatten().any(|it| it == group)
+        }
+    };
+    for (sharing, tag) in saved.iter().filter(|(sharing, _)| !is_used(sharing)) {
+        let entries = unexpired(image, now).filter(|put| put.key.tag() == *tag);
+        if let entries @ 1.. = entries.count() {
+            let domain = sharing.label();
+            return Err(StorageError::Unused { domain, entries });
+        }
+    }
+    Ok(!saved.is_empty())
+}

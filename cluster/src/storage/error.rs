@@ -1,0 +1,102 @@
+//! Why a node's stored entries cannot be used, and the ways out.
+
+use std::io;
+
+use crate::ClusterStartError;
+
+/// Why a start is refused, or a command on a node's folders failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StorageError {
+    /// A file cannot be read or written.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The entry log is damaged, and no running node has its entries.
+    #[error("the entry log is damaged")]
+    Damaged,
+    /// The data folder names a log that the disk tier's folder does not have.
+    #[error(
+        "node.data records that this node has entries, but their log is not in persistence.path"
+    )]
+    Missing,
+    /// The node has entries on disk, and is told not to use it.
+    #[error("this node has entries on disk, but persistence.enabled is false")]
+    Disabled,
+    /// The log is that of the node that is described.
+    #[error("the entries in persistence.path belong to {0}")]
+    OtherNode(String),
+    /// A member has entries, but not the metadata that they belong to.
+    #[error("persistence.path has this member's entries, but node.data holds no cluster")]
+    NoMetadata,
+    /// A standalone node lacks the secrets that name its entries.
+    #[error(
+        "the file `state` in persistence.path is missing or damaged, and the entries cannot be named without it"
+    )]
+    NoSecrets,
+    /// No service is configured to use this domain.
+    #[error(
+        "{domain} has stored entries ({entries}), but the settings leave it out or change its share_group"
+    )]
+    Unused {
+        /// The service or share group.
+        domain: String,
+        /// The number of its entries.
+        entries: usize,
+    },
+}
+
+impl StorageError {
+    /// The one that refused a start, if any did.
+    #[must_use]
+    pub fn of(error: &ClusterStartError) -> Option<&Self> {
+        match error {
+            ClusterStartError::Data { source, .. } => source.get_ref()?.downcast_ref(),
+            _ => None,
+        }
+    }
+
+    /// A stable name for machines.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Io(_) => "storage_unavailable",
+            Self::Damaged => "entry_log_damaged",
+            Self::Missing => "entry_log_missing",
+            Self::Disabled => "entry_log_disabled",
+            Self::OtherNode(_) => "entry_log_other_node",
+            Self::NoMetadata => "entry_log_no_metadata",
+            Self::NoSecrets => "entry_log_no_secrets",
+            Self::Unused { .. } => "entry_log_unused",
+        }
+    }
+
+    /// What the operator can do about it.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Io(_) => {
+                "stop the node that uses these folders, use its settings, and check the permissions and the device"
+            }
+            Self::Damaged => {
+                "in a cluster, start the other members first; otherwise run `ultrakv storage salvage` with this node's settings"
+            }
+            Self::Missing | Self::NoMetadata => {
+                "mount the volume or correct the path; if it is gone for good, run `ultrakv storage discard` with this node's \
+                 settings"
+            }
+            Self::Disabled => {
+                "set persistence.enabled=true, or give up the entries with `ultrakv storage discard` and this node's settings"
+            }
+            Self::OtherNode(_) => {
+                "correct the folders and cluster.certs; to move entries to another node, use `ultrakv backup`; to give them up, \
+                 `ultrakv storage discard`"
+            }
+            Self::NoSecrets => {
+                "put a copy of that file back, or run `ultrakv storage discard` with this node's settings and restore a backup"
+            }
+            Self::Unused { .. } => {
+                "start with the earlier settings; to remove or regroup a service, clear it first with POST /api/v1/kv-cache/clear"
+            }
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Arguments of `ultrakv storage`.
+
+use clap::{Args, Subcommand};
+
+use super::{Output, SettingsArguments};
+
+/// `ultrakv storage`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum StorageCommand {
+    /// Rewrite a damaged entry log from what can be read, and report what was lost.
+    Salvage(StorageArguments),
+    /// Give up the node's entries, so that it starts without them. The log is renamed, not deleted.
+    Discard(StorageArguments),
+    /// Make this member the only one of a new cluster, after most members are gone for good.
+    ForceNewCluster(StorageArguments),
+}
+
+/// What every `ultrakv storage` command takes.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  ultrakv storage salvage --config kv.yaml
+  ultrakv storage force-new-cluster --certs node-1 --data /var/lib/ultrakv
+
+Stop the node first, and give the settings that it starts with.")]
+pub(crate) struct StorageArguments {
+    /// Settings.
+    #[command(flatten)]
+    pub(crate) settings: SettingsArguments,
+    /// Output format.
+    #[arg(short, long, value_enum, env = "ULTRAKV_OUTPUT", default_value_t)]
+    pub(crate) output: Output,
+}
