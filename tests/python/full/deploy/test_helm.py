@@ -1,4 +1,4 @@
-"""Lints the Helm chart, and runs its rendered pods as local processes. Needs `helm`.
+"""Lints the Helm chart, and runs its rendered pods as local processes. Needs `helm`, and for one test `kube-apiserver` and `etcd`.
 
 Each pod gets a loopback address in place of its host name and of 0.0.0.0, and a folder in place of each volume.
 """
@@ -15,6 +15,7 @@ import subprocess
 
 import clientlib
 import lib
+import nodes
 import pytest
 import yaml
 
@@ -140,6 +141,33 @@ def test_the_objects_refer_to_each_other():
 def test_the_image_is_a_name_or_its_parts(value, image):
     spec = render(value)["StatefulSet", "kv"]["spec"]["template"]["spec"]
     assert {container["image"] for container in spec["containers"] + spec["initContainers"]} == {image}
+
+
+@pytest.fixture
+def api_server(tmp_path, monkeypatch):
+    """A Kubernetes API server without nodes, which `helm` then uses."""
+    if not (shutil.which("kube-apiserver") and shutil.which("etcd")):
+        pytest.skip("kube-apiserver or etcd is not installed")
+    (client, peer, port), (cert, key) = nodes.free_ports(3), clientlib.certificate(tmp_path)
+    store, url = f"http://127.0.0.1:{client}", f"https://127.0.0.1:{port}"
+    (tmp_path / "tokens").write_text(f"{TOKEN},test,test,system:masters\n")
+    etcd = f"etcd --data-dir={tmp_path}/etcd --listen-client-urls={store} --advertise-client-urls={store}"
+    etcd += f" --listen-peer-urls=http://127.0.0.1:{peer}"
+    server = f"kube-apiserver --etcd-servers={store} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}"
+    server += f" --endpoint-reconciler-type=none --tls-cert-file={cert} --tls-private-key-file={key} --token-auth-file={tmp_path}/tokens"
+    server += f" --service-account-issuer={url} --service-account-key-file={cert} --service-account-signing-key-file={key}"
+    for name, value in {"HELM_KUBEAPISERVER": url, "HELM_KUBETOKEN": TOKEN, "HELM_KUBECAFILE": cert, "KUBECONFIG": os.devnull}.items():
+        monkeypatch.setenv(name, value)
+    server += " --service-cluster-ip-range=10.0.0.0/24"
+    with clientlib.process(etcd.split(), client), clientlib.process(server.split(), port, 120):
+        install = ["helm", "install", "--dry-run=server", "probe", CHART]
+        clientlib.wait_until(lambda: subprocess.run(install, capture_output=True).returncode == 0, "the API server", 120)
+        yield
+
+
+def test_an_upgrade_accepts_another_storage_size_and_says_how_to_resize(api_server):
+    assert "kubectl patch" not in helm("install", "--create-namespace", "--namespace", "ns", "kv", values=["storage.size=10Gi"])
+    assert "created with 10Gi" in helm("upgrade", "--namespace", "ns", "kv", values=["storage.size=30Gi", "image.tag=2"])
 
 
 def test_three_pods_form_a_cluster_and_a_replaced_pod_is_the_same_member(binary, tmp_path):
