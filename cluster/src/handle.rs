@@ -26,6 +26,7 @@ use crate::block::{Ack, BlockRouter, Exists};
 use crate::domains::UnknownService;
 use crate::entry::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter};
 use crate::membership::{Phase, ReconcilerShared};
+use crate::network::dispatch::Handlers;
 use crate::rate::Rates;
 use crate::start::control::ControlRuntime;
 use crate::start::plan::ClusterPlan;
@@ -51,6 +52,7 @@ pub(crate) struct Inner {
     pub(crate) entries: EntryRouter,
     pub(crate) blocks: BlockRouter,
     pub(crate) rates: Rates,
+    pub(crate) handlers: Arc<Handlers>,
     pub(crate) traffic: TrafficCounters,
     pub(crate) coder: Coder,
     pub(crate) _control: ControlRuntime,

@@ -213,6 +213,7 @@ pub(crate) async fn start(
         entries,
         blocks,
         rates,
+        handlers: desks,
         traffic: TrafficCounters::default(),
         coder: node.cache().coder().clone(),
     });

@@ -40,10 +40,10 @@ pub use settings::{
     ADMIN_SERVICE, AuditSettings, AuthSettings, BackupSettings, BinarySettings, BlockEncoding,
     CacheSettings, ClusterSettings, DEFAULT_SERVICE, DatabaseSettings, DatabaseUrl, Devices,
     DoorSettings, ERROR_PPM_DEFAULT, EncodingSettings, KvDtype, LimitSettings, LogFormat,
-    LogSettings, ModelSettings, ModelSource, NodeSettings, OutboundSettings, PersistenceSettings,
-    ProcessSettings, RespSettings, Rung, ServiceDoorSettings, ServiceSettings, ServiceStorage,
-    Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings, WAIT_MAX_DEFAULT,
-    WEIGHT_DEFAULT,
+    LogSettings, ModelSettings, ModelSource, NodeSettings, OutboundSettings, PREFILL_PREFIX,
+    PersistenceSettings, ProcessSettings, RespSettings, Rung, ServiceDoorSettings, ServiceSettings,
+    ServiceStorage, Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings,
+    WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
 };
 pub use settle::{Loaded, ShapeHints};
 pub use show::{Effective, effective, to_yaml};

@@ -50,6 +50,9 @@ pub const WAIT_MAX_DEFAULT: Duration = Duration::from_secs(5);
 /// The service whose token opens the admin door.
 pub const ADMIN_SERVICE: &str = "admin";
 
+/// Marks a name in `model.servers` as that of a server that only prefills.
+pub const PREFILL_PREFIX: &str = "prefill:";
+
 /// Everything a node is told.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {

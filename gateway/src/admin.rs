@@ -4,6 +4,7 @@ pub(crate) mod backups;
 pub(crate) mod cache;
 pub(crate) mod console;
 pub(crate) mod health;
+pub(crate) mod model_servers;
 pub(crate) mod operate;
 pub(crate) mod overview;
 pub(crate) mod pages;

@@ -363,6 +363,10 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
 
     let outbound = Outbound::new(&settings.outbound, &clock, node.entropy())?;
     let model = model(engine.as_ref(), &outbound, (&settings, node.entropy()))?;
+    let draining = CancellationToken::new();
+    if let Model::Servers(servers) = &model {
+        servers.start(cluster.clone(), draining.clone()).await;
+    }
     let processor = Processor::start(&node, cluster.clone(), model, &settings).await?;
     let webhooks = Webhooks::start(&node, &cluster, (&outbound, &access), &settings).await?;
     let listener = webhooks.clone();
@@ -371,7 +375,6 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     let tasks = tasks(&node, &cluster, doers, &settings).await?;
     let limits = Limits::new(Door::Http, clock.clone(), http_limits);
     let admin_limits = Limits::new(Door::Admin, clock.clone(), &admin_limits);
-    let draining = CancellationToken::new();
     access.follow(&draining);
     certificates.log_daily(clock.clone(), draining.clone());
     let settings = Arc::new(settings);

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cluster::{JobReport, ModelLookups};
+pub use ultrakv_gateway_inference::backend::ServerReport;
 
 /// The whole cluster, as one node gathers it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -21,6 +22,8 @@ pub struct Overview {
     pub tiers: Vec<TierUsage>,
     /// Each service or share group, summed over the nodes with data.
     pub services: Vec<ServiceUsage>,
+    /// Each model server, with the requests and tokens of all nodes with data.
+    pub servers: Vec<ServerReport>,
     /// The jobs that move slots, newest first.
     pub jobs: Vec<JobReport>,
     /// The diagnosis, problems first.
@@ -62,6 +65,9 @@ pub struct NodeStats {
     /// The lookups of engines, by service and model.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelLookups>,
+    /// The model servers, as it sees them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<ServerReport>,
     /// The tiers that it has.
     pub tiers: Vec<TierUsage>,
     /// Its GPUs.

@@ -16,7 +16,8 @@ use ultrakv_gateway_inference::api::{openai, process};
 use ultrakv_gateway_kv::KvState;
 
 use crate::admin::{
-    backups, cache, console, health, operate, overview, pages, pins, policy, quotas, tokens, tune,
+    backups, cache, console, health, model_servers, operate, overview, pages, pins, policy, quotas,
+    tokens, tune,
 };
 use crate::state::AppState;
 
@@ -45,6 +46,7 @@ impl Routes {
                 .merge(pages::router())
                 .merge(operate::router())
                 .merge(pins::router())
+                .merge(model_servers::router())
                 .merge(tokens::router())
                 .merge(quotas::router())
                 .merge(backups::router())

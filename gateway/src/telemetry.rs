@@ -67,6 +67,7 @@ pub fn describe() {
         Unit::Count,
         "1 while a target's circuit breaker is open."
     );
+    describe_model_servers();
     describe_counter!(
         "ultrakv_blocks_corrupt_total",
         Unit::Count,
@@ -76,6 +77,29 @@ pub fn describe() {
     describe_resp();
     describe_admission();
     describe_tasks();
+}
+
+fn describe_model_servers() {
+    describe_counter!(
+        "ultrakv_model_server_requests_total",
+        Unit::Count,
+        "Requests that a model server completed, by the reason for choosing it."
+    );
+    describe_counter!(
+        "ultrakv_model_server_tokens_total",
+        Unit::Count,
+        "Their prompt tokens, by whether the server reported them as cached."
+    );
+    describe_gauge!(
+        "ultrakv_model_server_active",
+        Unit::Count,
+        "Requests of all nodes in progress on a model server."
+    );
+    describe_gauge!(
+        "ultrakv_model_server_pending_tokens",
+        Unit::Count,
+        "An estimate of the prompt tokens that it has yet to compute."
+    );
 }
 
 fn describe_binary() {

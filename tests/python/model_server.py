@@ -36,9 +36,9 @@ class ModelServer(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.url = f"http://127.0.0.1:{self.server_port}"
+    def __init__(self, *models, address=("127.0.0.1", 0)):
+        super().__init__(address, Handler)
+        self.url, self.models = f"http://{address[0]}:{self.server_port}", list(models)
         self.play()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -51,7 +51,9 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
     def do_GET(self):
-        self.respond(Reply({"data": []}, self.server.models_status))
+        if not self.path.endswith("/models"):
+            return self.respond(Reply({"id": self.path.rpartition("/")[2]}))
+        self.respond(Reply({"data": [{"id": name} for name in self.server.models]}, self.server.models_status))
 
     def do_POST(self):
         server = self.server

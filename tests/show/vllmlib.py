@@ -49,21 +49,27 @@ def prompt(seed, length):
 def server(logs, name, command, port):
     with (logs / f"{name}.log").open("w") as log:
         try:
-            with clientlib.process(command, port, 600, env=os.environ | ENVIRONMENT, stdout=log, stderr=log):
-                yield f"127.0.0.1:{port}"
+            with clientlib.process(command, port, 600, env=os.environ | ENVIRONMENT, stdout=log, stderr=log) as process:
+                yield process
         except BaseException:
             print(pathlib.Path(log.name).read_text()[-4000:], file=sys.stderr)
             raise
 
 
-@contextlib.contextmanager
-def serve(logs, name, connector, more_flags=""):
-    """Runs vLLM without a prefix cache of its own, and yields its address."""
-    (port,) = nodes.free_ports(1)
+def launch(logs, name, connector, port, more_flags=""):
+    """Runs vLLM without a prefix cache of its own, and yields its process."""
     flags = f"--model {MODEL} --host 127.0.0.1 --port {port} --dtype float32 --enforce-eager --max-model-len 8192"
     flags += f" --no-enable-prefix-caching --enable-prompt-tokens-details {more_flags}"
     command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", *flags.split(), "--kv-transfer-config", json.dumps(connector)]
-    with server(logs, name, command, port) as address:
+    return server(logs, name, command, port)
+
+
+@contextlib.contextmanager
+def serve(logs, name, connector, more_flags=""):
+    """The same on a free port, warmed up. Yields its address."""
+    (port,) = nodes.free_ports(1)
+    with launch(logs, name, connector, port, more_flags):
+        address = f"127.0.0.1:{port}"
         complete(address, [1000] * TAIL)
         yield address
 
@@ -91,5 +97,5 @@ def lmcache(logs, name, resp_port):
     connector["kv_connector_extra_config"] = {"lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": port}
     flags = f"server --host 127.0.0.1 --port {port} --http-host 127.0.0.1 --http-port {http} --l1-size-gb 1.5 --no-l1-use-lazy"
     flags += f" --eviction-policy LRU --supported-transfer-mode auto --shm-name ultrakv-show-{port} --chunk-size {CHUNK_TOKENS}"
-    with server(logs, name, [LMCACHE, *flags.split(), "--l2-adapter", resp_adapter(resp_port)], http) as control:
-        yield control, connector
+    with server(logs, name, [LMCACHE, *flags.split(), "--l2-adapter", resp_adapter(resp_port)], http):
+        yield f"127.0.0.1:{http}", connector

@@ -20,6 +20,7 @@ use ultrakv_cluster_transport::{BulkLane, QuicLane, trace};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
+use super::routing::{self, RouterHandler};
 use crate::backup;
 use crate::block::BlockService;
 use crate::entry::{EntryHost, EntryRouter};
@@ -110,6 +111,7 @@ pub(crate) struct Handlers {
     pub(crate) mesh: OnceLock<Mesh>,
     pub(crate) rates: OnceLock<Rates>,
     pub(crate) backup: OnceLock<Weak<ReconcilerShared>>,
+    pub(crate) router: OnceLock<Weak<RouterHandler>>,
 }
 
 impl fmt::Debug for Handlers {
@@ -161,6 +163,11 @@ impl Handlers {
             Kind::BlockRead | Kind::BlockWrite | Kind::BlockAsk => {
                 let blocks = self.blocks.get().ok_or_else(not_yet)?;
                 blocks.serve(peer, ask).await
+            }
+            Kind::Rate if ask.header == routing::HEADER => {
+                let router = self.router.get().and_then(Weak::upgrade);
+                let response = router.ok_or_else(not_yet)?(ask.payload);
+                Ok(routing::parcel(Kind::Answer, response.await))
             }
             Kind::Rate => self.rates.get().ok_or_else(not_yet)?.serve(&ask),
             kind @ (Kind::Hello

@@ -326,7 +326,7 @@ pub(super) const KEYS: &[Key] = &[
         "model.servers",
         Kind::Names,
         model.servers,
-        "Outbound targets with an OpenAI-compatible API to use instead of a local model."
+        "Outbound targets with an OpenAI-compatible API to use instead of a local model; `prefill:NAME` only prefills."
     ),
     setting!(
         "model.server_salt",

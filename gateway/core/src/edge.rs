@@ -32,10 +32,12 @@ pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REQUEST_ID_CHARS_MAX: usize = 128;
 
 /// The routes whose duration is the documented `kv_cache_request_duration_seconds`.
-const GENERATING_ROUTES: [&str; 3] = [
+const GENERATING_ROUTES: [&str; 5] = [
     "/api/v1/kv-cache/process",
     "/v1/chat/completions",
     "/v1/completions",
+    "/v1/responses",
+    "/v1/messages",
 ];
 
 /// The route of single entries.

@@ -117,7 +117,14 @@ impl Shape {
     /// The shape of errors on `path`.
     #[must_use]
     pub fn of(path: &str) -> Self {
-        const OPENAI_ROUTES: [&str; 3] = ["/v1/chat", "/v1/completions", "/v1/models"];
+        const OPENAI_ROUTES: [&str; 6] = [
+            "/v1/chat",
+            "/v1/completions",
+            "/v1/models",
+            "/v1/responses",
+            "/v1/messages",
+            "/v1/embeddings",
+        ];
         let speaks_openai = OPENAI_ROUTES.iter().any(|route| {
             path.strip_prefix(route)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

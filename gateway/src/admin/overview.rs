@@ -128,7 +128,7 @@ fn nodes(cluster: &ClusterHandle, status: &ClusterStatus) -> Vec<(NodeId, NodeOv
     nodes
 }
 
-/// Adds a node's tiers, services and findings to the cluster's.
+/// Adds a node's tiers, services, model servers and findings to the cluster's.
 fn add(overview: &mut Overview, label: &str, stats: &NodeStats) {
     for tier in &stats.tiers {
         match overview.tiers.iter_mut().find(|sum| sum.name == tier.name) {
@@ -144,6 +144,20 @@ fn add(overview: &mut Overview, label: &str, stats: &NodeStats) {
         {
             Some(sum) => sum.add(service),
             None => overview.services.push(service.clone()),
+        }
+    }
+    for server in &stats.servers {
+        match overview
+            .servers
+            .iter_mut()
+            .find(|it| it.name == server.name)
+        {
+            Some(sum) => {
+                sum.requests += server.requests;
+                sum.prompt_tokens += server.prompt_tokens;
+                sum.cached_tokens += server.cached_tokens;
+            }
+            None => overview.servers.push(server.clone()),
         }
     }
     let findings = stats.findings.iter().map(|finding| Finding {

@@ -109,6 +109,9 @@ fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments)
         for cells in model_cells(overview) {
             lines.push(format!("  model {}", cells.join(" | ")));
         }
+        for cells in server_cells(overview) {
+            lines.push(format!("  server {}", cells.join(" | ")));
+        }
         for node in &overview.nodes {
             lines.push(format!("  {}", node_cells(earlier, node).join(" | ")));
         }
@@ -145,6 +148,24 @@ fn model_cells(overview: &Overview) -> Vec<[String; 5]> {
             format!("hits {}", format::share(share)),
             format!("{} tokens hit", format::count(hit)),
             format!("{} missed", format::count(missed)),
+        ]
+    });
+    cells.collect()
+}
+
+fn server_cells(overview: &Overview) -> Vec<[String; 5]> {
+    let cells = overview.servers.iter().map(|server| {
+        let share = rates::float(server.cached_tokens) / rates::float(server.prompt_tokens.max(1));
+        [
+            server.name.clone(),
+            server.state.clone(),
+            format!("{} active", server.active),
+            format!("{} tokens pending", format::count(server.pending_tokens)),
+            format!(
+                "hits {} in {} requests",
+                format::share(share),
+                format::count(server.requests)
+            ),
         ]
     });
     cells.collect()

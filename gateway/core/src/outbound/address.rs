@@ -73,8 +73,13 @@ impl AllowedNetworks {
 
     /// Whether the target may be called there.
     pub(super) fn allows(&self, address: IpAddr) -> bool {
+        is_public(address.to_canonical()) || self.lists(address)
+    }
+
+    /// Whether the operator named this address or its network.
+    pub(super) fn lists(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        is_public(address) || self.listed.iter().any(|network| network.contains(&address))
+        self.listed.iter().any(|network| network.contains(&address))
     }
 }
 

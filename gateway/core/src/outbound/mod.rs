@@ -12,6 +12,7 @@
 mod address;
 mod breaker;
 mod call;
+mod endpoint;
 mod error;
 mod resolver;
 mod sign;

@@ -1,6 +1,7 @@
 //! An outbound target: its URL, connections, limits and statistics.
 
 use std::error::Error as _;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +10,6 @@ use std::time::Duration;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use reqwest::{Client, redirect};
 use serde::Serialize;
 use tokio::sync::Semaphore;
 use ultrakv_actors::Entropy;
@@ -21,12 +21,11 @@ use utoipa::ToSchema;
 use super::address::AllowedNetworks;
 use super::breaker::{Breaker, Breakers, Circuit};
 use super::call::{Body, Call, Policy, Reply};
+use super::endpoint::{Endpoint, client};
 use super::error::{OutboundError, TargetError};
-use super::resolver::{Forbidden, Resolver};
+use super::resolver::Forbidden;
 use super::sign::Secrets;
 
-/// How long a connection may take to come about. A server in reach needs milliseconds, one across an ocean a few hundred.
-const CONNECT_WITHIN: Duration = Duration::from_secs(3);
 /// The part of its own timeout that a server must have had before its silence says something of it, and not of a caller who chose to
 /// wait for less; as a divisor.
 const HEARD_PART: u32 = 2;
@@ -34,8 +33,6 @@ const HEARD_PART: u32 = 2;
 const REPEAT_MS_MIN: u64 = 50;
 /// The longest pause between two repeats; whoever is away for longer is the circuit's business.
 const REPEAT_MS_MAX: u64 = 2_000;
-/// Connections kept for the next call.
-const IDLE_MAX: usize = 32;
 /// More than any token has.
 const TOKEN_BYTES_MAX: usize = 8_192;
 /// The largest token file that is read.
@@ -47,13 +44,13 @@ pub struct Target {
     inner: Arc<Inner>,
     /// The circuit of a place on it that has one of its own.
     apart: Option<Arc<Mutex<Breaker>>>,
+    endpoint: Arc<Endpoint>,
 }
 
 #[derive(Debug)]
 struct Inner {
     name: String,
-    url: Url,
-    client: Client,
+    reach: Arc<AllowedNetworks>,
     token: Option<HeaderValue>,
     secrets: Secrets,
     timeout: Duration,
@@ -128,29 +125,13 @@ impl Target {
             reason,
         };
         let reach = Arc::new(reach);
-        let client = Client::builder()
-            .http1_only()
-            .dns_resolver(Resolver { reach })
-            // What the environment says about proxies would lead calls past the rule on addresses.
-            .no_proxy()
-            .redirect(redirect::Policy::none())
-            .referer(false)
-            .user_agent(concat!("ultrakv/", env!("CARGO_PKG_VERSION")))
-            .pool_max_idle_per_host(IDLE_MAX)
-            .connect_timeout(CONNECT_WITHIN.min(settings.timeout));
-        let client = if url.scheme() == "https" {
-            client.https_only(true)
-        } else {
-            // Without TLS nobody needs the system's certificates, which small images lack.
-            client.tls_certs_only([])
-        };
-        let client = client.build().map_err(|error| setup(with_causes(&error)))?;
+        let client = client(&url, &reach, settings.timeout).build();
+        let client = client.map_err(|error| setup(with_causes(&error)))?;
         let token = settings.token_file.as_deref().map(token).transpose();
         let secrets = settings.secret_file.as_deref().map(Secrets::read);
         let inner = Inner {
             name: name.to_owned(),
-            url,
-            client,
+            reach,
             token: token.map_err(|reason| TargetError::Token {
                 target: name.to_owned(),
                 reason,
@@ -181,6 +162,7 @@ impl Target {
         let target = Self {
             inner: Arc::new(inner),
             apart: None,
+            endpoint: Arc::new(Endpoint::new(url, client)),
         };
         target.show_circuit(Circuit::Closed);
         Ok(target)
@@ -190,9 +172,34 @@ impl Target {
     /// names have the same.
     pub fn apart(&self, place: &str) -> Self {
         Self {
-            inner: Arc::clone(&self.inner),
             apart: Some(self.inner.breakers_apart.lock().of(place)),
+            ..self.clone()
         }
+    }
+
+    /// The server at one address, with this target's credentials and limits but a circuit of its own. `None` unless the target's
+    /// `url` or `networks` include the address, so that its token goes nowhere else.
+    #[must_use]
+    pub fn at(&self, address: SocketAddr) -> Option<Self> {
+        let endpoint = self
+            .endpoint
+            .at(address, &self.inner.reach, self.inner.timeout)?;
+        Some(Self {
+            inner: Arc::clone(&self.inner),
+            apart: Some(Arc::new(Mutex::new(Breaker::new()))),
+            endpoint: Arc::new(endpoint),
+        })
+    }
+
+    /// What its host name resolves to within its `networks`, in one address family; nothing if the lookup fails.
+    pub async fn addresses(&self) -> Vec<SocketAddr> {
+        self.endpoint.addresses(&self.inner.reach).await
+    }
+
+    /// The name or address of its machine.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.endpoint.host
     }
 
     fn breaker(&self) -> &Mutex<Breaker> {
@@ -208,7 +215,7 @@ impl Target {
     /// Its base URL.
     #[must_use]
     pub fn url(&self) -> &str {
-        self.inner.url.as_str()
+        self.endpoint.url.as_str()
     }
 
     /// Whether callers may name it, where a service lets them name somebody.
@@ -220,7 +227,11 @@ impl Target {
     /// Whether the path of its URL ends like this.
     #[must_use]
     pub fn ends_with(&self, path: &str) -> bool {
-        self.inner.url.path().trim_end_matches('/').ends_with(path)
+        self.endpoint
+            .url
+            .path()
+            .trim_end_matches('/')
+            .ends_with(path)
     }
 
     /// Whether a call would be sent now, as far as its circuit is concerned.
@@ -269,7 +280,7 @@ impl Target {
         let pause = breaker.pause(inner.clock.now());
         TargetReport {
             name: inner.name.clone(),
-            url: inner.url.to_string(),
+            url: self.url().to_owned(),
             circuit: breaker.circuit(),
             pause_ms: u64::try_from(pause.as_millis()).unwrap_or(u64::MAX),
             in_progress: self.in_progress(),
@@ -347,7 +358,7 @@ impl Target {
             ended: false,
         };
         inner.calls.fetch_add(1, Ordering::Relaxed);
-        let mut request = inner.client.request(call.method.clone(), url);
+        let mut request = self.endpoint.client.request(call.method.clone(), url);
         request = request.headers(crate::edge::onward());
         request = request.headers(call.headers.clone());
         if let Some(token) = &inner.token {
@@ -482,7 +493,7 @@ impl Target {
 
     /// A path below the target's URL, as a whole URL.
     fn url_of(&self, path: &str) -> Result<Url, OutboundError> {
-        let base = self.inner.url.as_str().trim_end_matches('/');
+        let base = self.endpoint.url.as_str().trim_end_matches('/');
         let slash = if path.is_empty() || path.starts_with(['/', '?']) {
             ""
         } else {
@@ -498,7 +509,7 @@ impl Target {
 
     /// What a URL adds to the target's, if it lies below it, however either is written.
     pub(super) fn place_of(&self, url: &Url) -> Option<String> {
-        let own = &self.inner.url;
+        let own = &self.endpoint.url;
         let (path, own_path) = (normal(url.path()), normal(own.path()));
         let same = url.scheme() == own.scheme()
             && url.host() == own.host()

@@ -9,10 +9,11 @@ mod openai;
 use std::sync::Arc;
 
 use bytes::Bytes;
-pub use openai::Servers;
 pub(crate) use openai::{
-    Completed, Failure, RawRequest, Rejection, UpstreamEvent, UpstreamRequest, chunks_of,
+    Api, Completed, Failure, Placement, RawRequest, Rejection, UpstreamEvent, UpstreamRequest,
+    chunks_of,
 };
+pub use openai::{ServerReport, Servers};
 use ultrakv_cache::KeyInputs;
 
 use crate::process::{Fault, Finish, ProcessError, Prompt, Sampling};

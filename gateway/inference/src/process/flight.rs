@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::backend::Placement;
 use crate::process::answer::{Answer, CacheUse};
 use crate::process::error::ProcessError;
 
@@ -66,6 +67,7 @@ struct Flight {
 struct Log {
     text: String,
     outcome: Option<FlightOutcome>,
+    placement: Option<Placement>,
 }
 
 /// What joining a flight gave.
@@ -172,6 +174,14 @@ impl Lead {
         }
     }
 
+    /// Records the model server that computes it, without waking the readers.
+    pub(crate) fn set_placement(&self, placement: Placement) {
+        self.flight.log.send_if_modified(|log| {
+            log.placement = Some(placement);
+            false
+        });
+    }
+
     /// Ends the flight. Whoever asks from now on starts a new one. Only the first end counts.
     pub(crate) fn finish(&self, outcome: FlightOutcome) {
         self.settle(outcome);
@@ -218,6 +228,10 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
+    pub(crate) fn placement(&self) -> Option<Placement> {
+        self.log.borrow().placement.clone()
+    }
+
     /// The next piece of text, all that has accumulated since the last one, or the end.
     ///
     /// # Errors

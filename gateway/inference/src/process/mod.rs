@@ -52,9 +52,10 @@ use ultrakv_cluster::{ClusterHandle, trace};
 use ultrakv_config::Settings;
 use ultrakv_gateway_core::auth::{Caller, Measure};
 use ultrakv_gateway_core::limits::quota::{Bucket, buckets};
+use ultrakv_gateway_core::problem::Problem;
 
 use crate::admission::{Admission, AdmissionPlan};
-use crate::backend::{ChatMessage, Model, ModelCard};
+use crate::backend::{ChatMessage, Model, ModelCard, Servers};
 use crate::gateway_actor;
 use crate::process::canonical::RequestKey;
 use crate::process::compute::RequestContext;
@@ -223,6 +224,36 @@ impl Processor {
     #[must_use]
     pub fn has_servers(&self) -> bool {
         matches!(self.inner.model, Model::Servers(_))
+    }
+
+    /// The external servers, if they run the model.
+    #[must_use]
+    pub fn servers(&self) -> Option<&Servers> {
+        match &self.inner.model {
+            Model::Own(_) => None,
+            Model::Servers(servers) => Some(servers),
+        }
+    }
+
+    /// The same for a route that needs them.
+    ///
+    /// # Errors
+    /// 404 if the node runs the model itself.
+    pub fn require_servers(&self) -> Result<&Servers, Problem> {
+        self.servers().ok_or_else(|| {
+            Problem::not_found("route_unknown", "this route needs model servers")
+                .hint("set model.servers")
+        })
+    }
+
+    /// A secret of a service that is the same on every node, until the service is purged.
+    pub(crate) fn service_key(
+        &self,
+        service: &str,
+        purpose: &[u8],
+    ) -> Result<[u8; 32], ProcessError> {
+        let domain = self.inner.store.lasting_domain(service, None)?;
+        Ok(*opaque_key(&domain.effective, purpose).as_bytes())
     }
 
     /// As [`Processor::open`], for work that nobody waits for at a door: it takes its turn however long that lasts, up to its deadline.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ultrakv_actors::clock::{Deadline, Stopwatch};
 
-use crate::backend::Model;
+use crate::backend::{Model, Placement};
 use crate::process::Inner;
 use crate::process::answer::{Answer, CacheUse, ProcessOutcome};
 use crate::process::conversation::Conversation;
@@ -38,6 +38,8 @@ pub struct ProcessStream {
     first_us: Option<u64>,
     /// What the answer is to be added to.
     conversation: Option<Conversation>,
+    /// The model server that gave the first event.
+    pub(crate) placement: Option<Placement>,
 }
 
 /// Where the answer comes from.
@@ -73,6 +75,7 @@ impl ProcessStream {
             first_us: None,
             silence_max: None,
             conversation: None,
+            placement: None,
         }
     }
 
@@ -176,7 +179,11 @@ impl ProcessStream {
             } => {
                 let follows = *follows;
                 let remaining = self.inner.clock.remaining(self.deadline);
-                match tokio::time::timeout(remaining, subscription.next()).await {
+                let next = tokio::time::timeout(remaining, subscription.next()).await;
+                if self.placement.is_none() {
+                    self.placement = subscription.placement();
+                }
+                match next {
                     Err(_elapsed) => Err(ProcessError::Deadline),
                     Ok(Err(error)) => Err(error),
                     Ok(Ok(Progress::Delta(text))) => Ok(ProcessEvent::Delta(text)),

@@ -102,7 +102,10 @@ impl RequestContext {
             }
             // What was said is owed, whoever goes on with it.
             _ if first_token_us.is_some() => {}
-            UpstreamEvent::Sent => charge.tokens = claim.work.prompt_tokens,
+            UpstreamEvent::Sent(placement) => {
+                lead.set_placement(placement);
+                charge.tokens = claim.work.prompt_tokens;
+            }
             UpstreamEvent::Unanswered => charge.tokens = 0,
         });
         let completed = match answer.await {

@@ -133,13 +133,17 @@ function finding({ code, is_problem, node, detail, advice }) {
   return element("li", "", label, node ? `${node}: ${detail}` : detail, element("small", "", advice));
 }
 
-function draw({ cluster, nodes, tiers, services, jobs, findings }) {
+function draw({ cluster, nodes, tiers, services, servers, jobs, findings }) {
   samples.push(rates(nodes));
   if (samples.length > HISTORY_MAX) samples.shift();
   byId("cluster").textContent = cluster == null ? "standalone node" : `cluster ${cluster}`;
   const models = modelRows(nodes);
   const hasOnlyEngines = models.length && samples.every((sample) => !sample.requests.perSecond);
   table("models", ["Model", "Service", "Hit rate", "Hit tokens", "Missed tokens"], models);
+  table("servers", ["Server", "State", "Active", "Pending tokens", "Requests", "Hit rate"], servers.map((server) => [
+    server.name + (server.prefill ? " (prefill)" : ""), badge(server.state), count(server.active), count(server.pending_tokens),
+    count(server.requests), bar(server.cached_tokens, server.prompt_tokens, percent(server.cached_tokens / (server.prompt_tokens || 1))),
+  ]));
   byId("charts").replaceChildren(
     ...(hasOnlyEngines ? [] : charts("requests", "Request hit rate", "Inference requests", "Request latency, p99")),
     ...charts("blocks", "Block hit rate", "Cache operations", "Cache latency, p99"),

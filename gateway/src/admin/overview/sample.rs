@@ -39,6 +39,11 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
         uptime_ms: u64::try_from(state.stats.uptime.elapsed().as_millis()).unwrap_or(u64::MAX),
         counters: counters(state, &figures, &writes),
         models: cluster.model_lookups(),
+        servers: state
+            .processor
+            .servers()
+            .map(|it| it.reports())
+            .unwrap_or_default(),
         tiers: tiers(state, &figures, &gpus.devices),
         gpus: devices.collect(),
         services: services.collect(),

@@ -12,11 +12,14 @@ use ratatui::widgets::{Block, LineGauge, Paragraph, RenderDirection, Row, Sparkl
 use ultrakv_gateway::overview::Overview;
 
 use super::rates::{Rates, Traffic, float};
-use super::{describe, gpu_cells, model_cells, node_cells, printable, summary, usage};
+use super::{
+    describe, gpu_cells, model_cells, node_cells, printable, server_cells, summary, usage,
+};
 
 /// Samples that are kept: more than a chart has columns.
 const HISTORY_MAX: usize = 256;
 const MODELS_MAX: usize = 8;
+const SERVERS_MAX: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Screen {
@@ -44,7 +47,7 @@ impl Screen {
             .iter()
             .map(|node| node_cells(&self.earlier, node));
         let (nodes, gpus) = (nodes.collect::<Vec<_>>(), gpu_cells(overview));
-        let models = model_cells(overview);
+        let (models, servers) = (model_cells(overview), server_cells(overview));
         // The lines and their border; an empty panel is left out.
         let height = |lines: usize| match lines {
             0 => 0,
@@ -54,6 +57,7 @@ impl Screen {
         let [
             title,
             model_area,
+            server_area,
             requests,
             blocks,
             tiers,
@@ -63,6 +67,7 @@ impl Screen {
         ] = Layout::vertical([
             Length(1),
             Length(height(models.len().min(MODELS_MAX))),
+            Length(height(servers.len().min(SERVERS_MAX))),
             Length(chart),
             Length(chart),
             Length(height(overview.tiers.len())),
@@ -79,6 +84,7 @@ impl Screen {
         let text = printable(&format!(" UltraKV {name} | q quits | {status}"));
         frame.render_widget(Line::styled(text, colour), title);
         frame.render_widget(table("Models", &models), model_area);
+        frame.render_widget(table("Model servers", &servers), server_area);
         self.charts(frame, requests, ("request", "requests/s"), |rates| {
             rates.requests
         });

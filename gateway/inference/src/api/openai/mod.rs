@@ -1,6 +1,6 @@
 //! The `OpenAI`-compatible API: models, chat completions and completions.
 //!
-//! One model is served under one name. The embedded engine honours or rejects every parameter (`parameters`); model servers
+//! The embedded engine serves one model, and honours or rejects every parameter (`parameters`); model servers
 //! get them all (`relay`). Responses are cached only if they are reproducible: at temperature 0, or with a seed. The
 //! outermost middleware converts errors to the protocol's error object.
 //! `usage.prompt_tokens_details.cached_tokens` counts the prompt tokens that were not computed.
@@ -14,6 +14,7 @@ mod head;
 mod messages;
 mod models;
 mod parameters;
+mod pass_through;
 mod prompt;
 mod relay;
 mod usage;
@@ -36,6 +37,7 @@ where
         .routes(routes!(models::retrieve))
         .routes(routes!(chat::create))
         .routes(routes!(completions::create))
+        .merge(pass_through::router())
 }
 
 /// Refuses a model that is not served.
@@ -44,12 +46,15 @@ where
 /// 404 with the name that is.
 fn check_model(processor: &Processor, model: &str) -> Result<(), Problem> {
     let served = &processor.model().name;
-    if model == served {
+    if model == served || processor.servers().is_some_and(|it| it.lists(model)) {
         return Ok(());
     }
-    Err(
-        Problem::not_found("model_not_found", "the model is not served here")
-            .hint(format!("use `{served}`; /v1/models lists what is served"))
-            .param("model"),
-    )
+    Err(model_not_found(processor))
+}
+
+fn model_not_found(processor: &Processor) -> Problem {
+    let served = &processor.model().name;
+    Problem::not_found("model_not_found", "the model is not served here")
+        .hint(format!("use `{served}`; /v1/models lists what is served"))
+        .param("model")
 }

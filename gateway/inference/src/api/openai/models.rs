@@ -1,4 +1,4 @@
-//! `/v1/models`: the one model that is served.
+//! `/v1/models`: the configured model, and the others that model servers list.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -7,7 +7,8 @@ use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
-use super::check_model;
+use super::model_not_found;
+use crate::backend::Servers;
 use crate::process::Processor;
 
 /// A model.
@@ -38,15 +39,21 @@ pub(crate) struct ModelList {
     data: Vec<Model>,
 }
 
-fn served(processor: &Processor) -> Model {
-    let card = processor.model();
-    Model {
-        id: card.name.clone(),
-        object: "model",
-        created: processor.started_unix_s(),
-        owned_by: "ultrakv",
-        max_model_len: card.context_tokens,
-    }
+fn served(processor: &Processor) -> Vec<Model> {
+    let mut first = processor.model().clone();
+    let mut others = processor.servers().map(Servers::models).unwrap_or_default();
+    let listed = others.remove(&first.name).and_then(|it| it.context_tokens);
+    first.context_tokens = first.context_tokens.or(listed);
+    let cards = std::iter::once(first).chain(others.into_values());
+    cards
+        .map(|card| Model {
+            id: card.name,
+            object: "model",
+            created: processor.started_unix_s(),
+            owned_by: "ultrakv",
+            max_model_len: card.context_tokens,
+        })
+        .collect()
 }
 
 /// Lists the models.
@@ -59,7 +66,7 @@ fn served(processor: &Processor) -> Model {
 pub(super) async fn list(State(processor): State<Processor>, _caller: Caller) -> Json<ModelList> {
     Json(ModelList {
         object: "list",
-        data: vec![served(&processor)],
+        data: served(&processor),
     })
 }
 
@@ -79,6 +86,6 @@ pub(super) async fn retrieve(
     _caller: Caller,
     Path(model): Path<String>,
 ) -> Result<Json<Model>, Problem> {
-    check_model(&processor, &model)?;
-    Ok(Json(served(&processor)))
+    let found = served(&processor).into_iter().find(|it| it.id == model);
+    found.map(Json).ok_or_else(|| model_not_found(&processor))
 }

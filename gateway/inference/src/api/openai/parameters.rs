@@ -35,14 +35,6 @@ pub(super) enum Route {
 }
 
 impl Route {
-    /// The name of the field that holds the prompt.
-    pub(super) const fn prompt(self) -> &'static str {
-        match self {
-            Self::Chat => "messages",
-            Self::Completion => "prompt",
-        }
-    }
-
     /// The `object` of a response or of its chunks.
     pub(super) const fn object(self, is_chunk: bool) -> &'static str {
         match (self, is_chunk) {

@@ -19,13 +19,16 @@ use super::head::Head;
 use super::parameters::{self, Route};
 use crate::api::events::{self, EventWriter, json_event};
 use crate::api::fields::Fields;
-use crate::backend::{RawRequest, Rejection, chunks_of};
+use crate::backend::{Api, RawRequest, Rejection, chunks_of};
 use crate::process::{
-    CacheUse, Extension, ProcessEvent, ProcessOutcome, Processor, Prompt, Relayed, Sampling,
+    CacheUse, Extension, ProcessEvent, ProcessOutcome, ProcessStream, Processor, Prompt, Relayed,
+    Sampling,
 };
 
-/// The most of a prompt that routing and the estimate of its cost look at; the rest is mostly images.
+/// The most of a prompt that the estimate of its cost looks at; the rest is mostly images.
 const PROMPT_BYTES_MAX: usize = 512 << 10;
+/// The response header that names the server, and the reason for choosing it.
+const ROUTE: &str = "x-ultrakv-route";
 
 pub(super) async fn relay(
     processor: &Processor,
@@ -35,75 +38,130 @@ pub(super) async fn relay(
     route: Route,
     body: &[u8],
 ) -> Result<Response, Problem> {
-    let (raw, cache_salt) = read(processor, route, body)?;
-    let is_stream = raw.is_stream();
+    let api = if route == Route::Chat {
+        Api::Chat
+    } else {
+        Api::Completions
+    };
+    let (raw, cache_salt) = read(processor, api, body)?;
     let options: Option<Value> = raw.get("stream_options");
-    let mut writer = Writer {
-        head: Head::new(processor, route),
+    let model = raw.get("model").unwrap_or_default();
+    let opened = open(processor, caller, deadline, headers, (raw, cache_salt)).await?;
+    let writer = Writer {
+        head: Head {
+            model,
+            ..Head::new(processor, route)
+        },
         route,
         include_usage: options
             .is_some_and(|options| options.get("include_usage") == Some(&json!(true))),
-        is_shared: false,
+        is_shared: opened.is_shared,
         has_chunks: false,
         is_rejected: false,
     };
-    let prompt = raw
-        .fields
-        .get(route.prompt())
-        .map_or("", |prompt| prompt.get());
+    Ok(opened.respond(writer, Writer::whole))
+}
+
+/// A relayed request whose status is known.
+pub(super) struct Opened {
+    stream: ProcessStream,
+    /// A stream's first event, or the end of a response that is not streamed.
+    event: Result<ProcessEvent, Rejection>,
+    is_stream: bool,
+    is_shared: bool,
+}
+
+pub(super) async fn open(
+    processor: &Processor,
+    caller: &Caller,
+    deadline: Deadline,
+    headers: &HeaderMap,
+    (raw, cache_salt): (RawRequest, Option<String>),
+) -> Result<Opened, Problem> {
+    let (api, is_stream) = (raw.api, raw.is_stream());
+    let prompt = raw.fields.get(api.prompt()).map_or("", |it| it.get());
     let prompt = prompt
         .get(..prompt.floor_char_boundary(PROMPT_BYTES_MAX))
         .unwrap_or(prompt);
+    let route = if api == Api::Completions {
+        Route::Completion
+    } else {
+        Route::Chat
+    };
     let request = route.request(
         Prompt::Text(prompt.to_owned()),
         sampling(&raw),
         cache_salt,
         headers,
     );
-    let problem = |error: crate::process::ProcessError| error.problem(route.prompt());
-    let stream = processor
-        .open_extended(caller, request, Extension::Relay(raw), deadline)
-        .await;
-    let mut stream = stream.map_err(problem)?;
-    writer.is_shared = stream.is_shared();
+    let problem = |error: crate::process::ProcessError| error.problem(api.prompt());
+    let stream = processor.open_extended(caller, request, Extension::Relay(raw), deadline);
+    let mut stream = stream.await.map_err(problem)?;
+    let is_shared = stream.is_shared();
     if is_stream {
         events::keep_flowing(&mut stream, headers);
     }
-    loop {
+    let event = loop {
         let event = stream.next().await.map_err(problem)?;
-        match &event {
-            ProcessEvent::Delta(text) => {
-                // A stream that has chunks before its rejection gets that as an event.
-                for record in Relayed::parse(text).take(if is_stream { 1 } else { usize::MAX }) {
-                    if let Relayed::Rejection(rejection) = record {
-                        return Ok(rejected(rejection));
-                    }
-                }
-            }
-            ProcessEvent::Done(outcome) if !is_stream => {
-                return Ok(Json(writer.whole(outcome)).into_response());
-            }
-            ProcessEvent::Done(_) => {}
+        let ProcessEvent::Delta(text) = &event else {
+            break Ok(event);
+        };
+        // A stream that has chunks before its rejection gets that as an event.
+        let records = Relayed::parse(text).take(if is_stream { 1 } else { usize::MAX });
+        match records.last() {
+            Some(Relayed::Rejection(rejection)) => break Err(rejection),
+            _ if is_stream => break Ok(event),
+            _ => {}
         }
-        if is_stream {
-            return Ok(events::response(events::events(event, stream, writer)));
-        }
+    };
+    Ok(Opened {
+        stream,
+        event,
+        is_stream,
+        is_shared,
+    })
+}
+
+impl Opened {
+    pub(super) fn server(&self) -> Option<String> {
+        self.stream.placement.as_ref().map(|it| it.server.clone())
+    }
+
+    /// `whole` makes the body of a response that is not streamed.
+    pub(super) fn respond<W: EventWriter>(
+        self,
+        mut writer: W,
+        whole: impl FnOnce(&mut W, &ProcessOutcome) -> Value,
+    ) -> Response {
+        let placement = self.stream.placement.as_ref();
+        let header = placement.map(|it| [(ROUTE, format!("{}; reason={}", it.server, it.reason))]);
+        let response = match self.event {
+            Err(rejection) => rejected(rejection),
+            Ok(ProcessEvent::Done(outcome)) if !self.is_stream => {
+                Json(whole(&mut writer, &outcome)).into_response()
+            }
+            Ok(first) => events::response(events::events(first, self.stream, writer)),
+        };
+        (header, response).into_response()
     }
 }
 
 /// The request, and the client's salt.
-fn read(
+pub(super) fn read(
     processor: &Processor,
-    route: Route,
+    api: Api,
     body: &[u8],
 ) -> Result<(RawRequest, Option<String>), Problem> {
     let Document(document) = parse_json(body)?;
     let mut fields = Fields::of(document)?;
-    fields.required(route.prompt())?;
+    if api.has_choices() {
+        fields.required(api.prompt())?;
+    }
     check_model(processor, &parameters::model(&mut fields)?)?;
     fields.flag("stream")?;
     let request = RawRequest {
-        is_chat: route == Route::Chat,
+        api,
+        server: None,
         fields: parse_json(body)?,
     };
     Ok((request, parameters::cache_salt(&mut fields)?))
@@ -114,14 +172,16 @@ fn sampling(request: &RawRequest) -> Sampling {
     // vLLM's disaggregated prefill responds with block handles that are valid once.
     let is_repeatable = request
         .get::<Value>("kv_transfer_params")
-        .is_none_or(|value| value.is_null());
+        .is_none_or(|value| value.is_null())
+        && request.api.has_choices();
     let seed = request
         .get::<serde_json::Number>("seed")
         .filter(|_| is_repeatable);
     Sampling {
         tokens_max: request
             .get("max_completion_tokens")
-            .or_else(|| request.get("max_tokens")),
+            .or_else(|| request.get("max_tokens"))
+            .or_else(|| request.get("max_output_tokens")),
         temperature: request
             .get("temperature")
             .filter(|_| is_repeatable)
@@ -133,7 +193,7 @@ fn sampling(request: &RawRequest) -> Sampling {
     }
 }
 
-fn rejected(rejection: Rejection) -> Response {
+pub(super) fn rejected(rejection: Rejection) -> Response {
     let status = StatusCode::from_u16(rejection.status).unwrap_or(StatusCode::BAD_GATEWAY);
     let retry_after = rejection
         .retry_after_s
@@ -148,7 +208,7 @@ fn rejected(rejection: Rejection) -> Response {
 }
 
 /// The server's body, with the `error` object and code that clients of this protocol expect.
-fn error_body(rejection: Rejection) -> Value {
+pub(super) fn error_body(rejection: Rejection) -> Value {
     let message = rejection.message();
     let Value::Object(mut body) = rejection.body else {
         return rejection.body;

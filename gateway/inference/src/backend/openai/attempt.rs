@@ -2,16 +2,21 @@
 
 use axum::http::{HeaderValue, Method, header};
 use bytes::Bytes;
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_gateway_core::outbound::{Call, Circuit, OutboundError, Target};
+use ultrakv_gateway_core::outbound::{Call, Circuit, OutboundError, Reply, Target};
 
 use super::chunks::{choices, chunks_of};
 use super::progress::{Diverged, Progress};
+use super::request::{Api, RawRequest};
 use super::wire::{Reader, Rejection, object};
+use crate::backend::ModelCard;
 
 /// How long a healthy server takes at most to list its models.
 const PROBE_TIME: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// The most models that are taken from one server's list.
+const MODELS_MAX: usize = 1_024;
 
 /// Why a server gave no response.
 pub(super) enum AttemptError {
@@ -49,10 +54,10 @@ impl From<Diverged> for AttemptError {
 
 /// A request, ready to be sent to any of the servers.
 pub(super) struct Attempt {
-    pub(super) route: &'static str,
-    pub(super) body: Bytes,
+    api: Api,
+    body: Bytes,
     /// A streamed request for one token on the same route.
-    pub(super) canary: Bytes,
+    canary: Bytes,
     pub(super) is_stream: bool,
     /// Whether the client sees the server's own finish reason. If not, an aborted response is a failure.
     pub(super) is_relayed: bool,
@@ -66,6 +71,16 @@ pub(super) struct Response {
 }
 
 impl Attempt {
+    pub(super) fn new(request: &RawRequest, salt: Option<&str>, is_relayed: bool) -> Self {
+        Self {
+            api: request.api,
+            body: request.body(salt).into(),
+            canary: request.canary().into(),
+            is_stream: request.is_stream(),
+            is_relayed,
+        }
+    }
+
     /// Sends the request and reads the response to its end. Each chunk is passed to `emit`.
     pub(super) async fn run(
         &self,
@@ -103,13 +118,17 @@ impl Attempt {
     }
 
     fn call(&self, target: &Target, body: &Bytes) -> Call {
-        Call::new(Method::POST, path(target, self.route), Deadline::NEVER)
-            .header(
-                header::CONTENT_TYPE,
-                HeaderValue::from_static("application/json"),
-            )
-            .body(body.clone())
-            .judged_by_caller()
+        Call::new(
+            Method::POST,
+            path(target, self.api.route()),
+            Deadline::NEVER,
+        )
+        .header(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        )
+        .body(body.clone())
+        .judged_by_caller()
     }
 
     async fn exchange(
@@ -121,16 +140,10 @@ impl Attempt {
         let call = self.call(target, &self.body).patient(!self.is_stream);
         let mut reply = target.call_once(&call).await?;
         if !reply.status.is_success() {
-            let (status, retry_after) = (
-                reply.status,
-                reply.retry_after().map(|pause| pause.as_secs()),
-            );
-            let body = reply.whole().await.unwrap_or_default();
-            return Err(AttemptError::Rejected(Rejection::new(
-                status,
-                retry_after,
-                &body,
-            )));
+            return Err(AttemptError::Rejected(rejection(reply).await));
+        }
+        if !self.api.has_choices() {
+            return pass_through(reply, self.is_stream, progress, emit).await;
         }
         let mut add = |progress: &mut Progress, mut chunk: Value| {
             progress.add(&mut chunk, self.is_relayed)?;
@@ -191,6 +204,89 @@ impl Attempt {
     }
 }
 
+pub(super) async fn rejection(reply: Reply) -> Rejection {
+    let (status, retry_after) = (
+        reply.status,
+        reply.retry_after().map(|pause| pause.as_secs()),
+    );
+    Rejection::new(
+        status,
+        retry_after,
+        &reply.whole().await.unwrap_or_default(),
+    )
+}
+
+/// Reads a response that has no choices. Of a stream, only the usage is kept.
+async fn pass_through(
+    mut reply: Reply,
+    is_stream: bool,
+    progress: &mut Progress,
+    mut emit: impl FnMut(&Value),
+) -> Result<Response, AttemptError> {
+    const ENDS: [&str; 5] = [
+        "response.completed",
+        "response.incomplete",
+        "response.failed",
+        "message_stop",
+        "error",
+    ];
+    let response = |body| Response {
+        body,
+        is_terminated: true,
+    };
+    if !is_stream {
+        return object(&reply.whole().await?)
+            .map(response)
+            .ok_or(AttemptError::Broken);
+    }
+    let (mut reader, mut usage) = (Reader::default(), Map::new());
+    while let Some(bytes) = reply.next().await? {
+        for event in reader.read(&bytes) {
+            let event = event.ok_or(AttemptError::Broken)?;
+            let kind = event.get("type").and_then(Value::as_str);
+            if let (None, Some(rejection)) = (kind, Rejection::inside(&event)) {
+                return Err(AttemptError::Rejected(rejection));
+            }
+            for pointer in ["/usage", "/response/usage", "/message/usage"] {
+                usage.extend(
+                    event
+                        .pointer(pointer)
+                        .and_then(Value::as_object)
+                        .cloned()
+                        .unwrap_or_default(),
+                );
+            }
+            progress.commit();
+            emit(&event);
+            if kind.is_some_and(|kind| ENDS.contains(&kind)) {
+                return Ok(response(json!({"usage": usage})));
+            }
+        }
+    }
+    Err(AttemptError::Broken)
+}
+
+/// The models that a server lists. While its circuit is open, this is also the trial call.
+pub(super) async fn list_models(target: &Target) -> Option<Vec<ModelCard>> {
+    let call = match target.circuit() {
+        Circuit::Closed => models(target).judged_by_caller(),
+        _ if target.is_available() => models(target),
+        _ => return None,
+    };
+    let list = async { object(&target.call_once(&call).await.ok()?.whole().await.ok()?) };
+    let list = tokio::time::timeout(PROBE_TIME, list).await.ok()??;
+    let card = |model: &Value| {
+        let context = model.get("max_model_len").and_then(Value::as_u64);
+        Some(ModelCard {
+            name: model.get("id")?.as_str()?.to_owned(),
+            context_tokens: context.and_then(|tokens| tokens.try_into().ok()),
+            gpu: false,
+        })
+    };
+    let models = list.get("data")?.as_array()?.iter();
+    Some(models.filter_map(card).take(MODELS_MAX).collect())
+}
+
 /// Whether the server is healthy; `None` if it has no `/v1/models` or the probe was not sent.
 pub(super) async fn probe(target: &Target) -> Option<bool> {
     let call = models(target).judged_by_caller();
@@ -207,7 +303,7 @@ fn models(target: &Target) -> Call {
 }
 
 /// Many configure a server's URL with the protocol's version, as its clients do.
-fn path(target: &Target, route: &str) -> String {
+pub(super) fn path(target: &Target, route: &str) -> String {
     if target.ends_with("/v1") {
         format!("/{route}")
     } else {

@@ -1,33 +1,45 @@
-//! A backend over one or more external `OpenAI`-compatible servers that serve the same model.
+//! A backend over external `OpenAI`-compatible servers.
 //!
-//! A prompt goes to the server that has seen its longest prefix. If that server fails, the next one is tried, and after a pause
-//! all of them again. [`progress`] decides whether a response that has begun can continue elsewhere.
+//! A prompt goes to the server that [`router`] chooses. If that server fails, the next best is tried, and after a pause all of
+//! them again. [`progress`] decides whether a response that has begun can continue elsewhere.
 //!
 //! A request can make a healthy server fail, so an error counts for the circuit breaker only if a probe confirms it.
 
-mod affinity;
 mod attempt;
 mod chunks;
+mod fleet;
+mod manage;
+mod peers;
+mod prefix;
 mod progress;
 mod request;
+mod router;
 #[cfg(test)]
 mod tests;
 mod wire;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use axum::http::Method;
 use serde_json::Value;
+use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_cluster::OnlyIf;
 use ultrakv_config::ModelSettings;
-use ultrakv_gateway_core::outbound::{Outbound, OutboundError, Target};
+use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Target};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use self::affinity::{PrefixMap, ServerStatus, beginnings};
-use self::attempt::{Attempt, AttemptError, Response, probe};
+use self::attempt::{Attempt, AttemptError, Response, path, probe, rejection};
 use self::chunks::choices;
 pub(crate) use self::chunks::chunks_of;
+pub use self::fleet::ServerReport;
+use self::fleet::{Fleet, Overrides, Server};
+use self::peers::Routing;
+use self::prefix::Prefixes;
 use self::progress::Progress;
-pub(crate) use self::request::RawRequest;
+pub(crate) use self::request::{Api, RawRequest};
+use self::router::Choice;
 pub(crate) use self::wire::Rejection;
 use super::ModelCard;
 use crate::process::{Answer, Finish, ProcessError, Prompt, Sampling};
@@ -36,14 +48,25 @@ use crate::process::{Answer, Finish, ProcessError, Prompt, Sampling};
 const ROUNDS_MAX: u32 = 3;
 /// The pause before the second round; it doubles before the third.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
+/// A decoding server computes up to this much of a prompt itself: about 256 tokens.
+const PREFILL_BYTES_MIN: u64 = 1_024;
 
-/// The servers of one model.
+/// The model servers.
 #[derive(Debug)]
 pub struct Servers {
     card: ModelCard,
-    targets: Vec<Target>,
     salted: bool,
-    places: Mutex<PrefixMap>,
+    fleet: Fleet,
+    /// As last read from the cluster, with their version.
+    overrides: tokio::sync::Mutex<(OnlyIf, Overrides)>,
+    routing: Arc<Routing>,
+}
+
+/// Where a request was sent, and why.
+#[derive(Clone, Debug)]
+pub(crate) struct Placement {
+    pub(crate) server: String,
+    pub(crate) reason: &'static str,
 }
 
 /// The inputs that determine a response.
@@ -53,14 +76,14 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) sampling: &'a Sampling,
     /// A name for who may share prefixes with whom, which tells nothing else.
     pub(crate) salt: &'a str,
-    /// The client's own request, if it is relayed. Then `prompt` and `sampling` only guide routing and retries.
+    /// The client's own request, if it is relayed. Then `prompt` and `sampling` only guide retries.
     pub(crate) relayed: Option<&'a RawRequest>,
 }
 
 /// Progress of a request to the model servers.
 pub(crate) enum UpstreamEvent<'a> {
     /// A server was given it, and may be reading it.
-    Sent,
+    Sent(Placement),
     /// That one did not answer, or broke off.
     Unanswered,
     /// The next chunk of the response, with the new text of its first choice.
@@ -95,8 +118,6 @@ impl Servers {
         if settings.servers.is_empty() {
             return Ok(None);
         }
-        let targets = settings.servers.iter();
-        let targets = targets.map(|name| outbound.target(name).cloned());
         let card = ModelCard {
             name: settings.name.clone().unwrap_or_default(),
             context_tokens: settings
@@ -106,9 +127,10 @@ impl Servers {
         };
         Ok(Some(Self {
             card,
-            targets: targets.collect::<Result<_, _>>()?,
             salted: settings.server_salt,
-            places: Mutex::default(),
+            fleet: Fleet::new(&settings.servers, outbound)?,
+            overrides: tokio::sync::Mutex::default(),
+            routing: Arc::new(Routing::new(Clock::machine())),
         }))
     }
 
@@ -118,46 +140,106 @@ impl Servers {
         &self.card
     }
 
+    /// The models that the servers list, by name.
+    pub(crate) fn models(&self) -> BTreeMap<String, ModelCard> {
+        let servers = self.fleet.servers.load();
+        let cards = servers.iter().flat_map(|it| it.models.lock().clone());
+        cards.map(|card| (card.name.clone(), card)).collect()
+    }
+
+    pub(crate) fn lists(&self, model: &str) -> bool {
+        self.fleet.servers.load().iter().any(|it| it.lists(model))
+    }
+
+    /// The names under which a present server can have stored a response.
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        let servers = self.fleet.servers.load();
+        let names = servers
+            .iter()
+            .flat_map(|it| [it.name.as_str(), it.target.name()]);
+        names.map(str::to_owned).collect()
+    }
+
+    /// Sends a request without a body to the server of this name.
+    pub(crate) async fn call(
+        &self,
+        name: &str,
+        method: Method,
+        route: &str,
+        deadline: Deadline,
+    ) -> Result<Value, Failure> {
+        let mut failure = Failure::Error(ProcessError::ServersAway);
+        for server in self.fleet.called(name) {
+            let call = Call::new(method.clone(), path(&server.target, route), deadline);
+            match server.target.call_once(&call.judged_by_caller()).await {
+                Ok(reply) if reply.status.is_success() => {
+                    let body = reply.whole().await.ok().and_then(|it| wire::object(&it));
+                    return body.ok_or(failure);
+                }
+                Ok(reply) => failure = Failure::Rejected(rejection(reply).await),
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
     /// Gets a response from one of the servers, and reports progress meanwhile. Dropping the future ends the generation.
     pub(crate) async fn answer(
         &self,
         request: UpstreamRequest<'_>,
         mut report: impl FnMut(UpstreamEvent<'_>) + Send,
     ) -> Result<Completed, Failure> {
-        let attempt = self.attempt(request);
-        let beginnings = beginnings(digest(request.salt.as_bytes()), &text_of(request.prompt));
-        let mut progress = Progress::default();
-        let mut probed = BTreeSet::new();
+        let built;
+        let raw = if let Some(relayed) = request.relayed {
+            relayed
+        } else {
+            built = RawRequest::of(&self.card.name, request.prompt, request.sampling);
+            &built
+        };
+        let salt = self.salted.then_some(request.salt);
+        let (prompt, mut servers) = self.candidates(raw, salt);
+        let mut reason = raw.server.as_ref().map(|_| "stored");
+        if servers
+            .iter()
+            .any(|it| !it.is_prefill && it.target.is_available())
+        {
+            let prefillers = servers.extract_if(.., |it| it.is_prefill).collect();
+            if self
+                .prefill(raw, salt, &prompt, (prefillers, &servers))
+                .await
+                .is_some()
+            {
+                reason = Some("prefilled");
+            }
+        }
+        let attempt = Attempt::new(raw, salt, request.relayed.is_some());
+        let (mut progress, mut probed) = (Progress::default(), BTreeSet::new());
         for round in 0..ROUNDS_MAX {
             if round > 0 {
                 tokio::time::sleep(ROUND_PAUSE * round).await;
             }
-            let (mut last, mut is_transient) = (None, false);
-            for (index, target) in self.order(&beginnings) {
-                report(UpstreamEvent::Sent);
-                let emit =
-                    |chunk: &Value| report(UpstreamEvent::Chunk(chunk, progress::text_of(chunk)));
-                let error = match attempt.run(target, &mut progress, emit).await {
-                    Ok(response) => {
-                        target.judge(true);
-                        self.places.lock().note(&beginnings, index);
-                        return completed(response, attempt.is_relayed);
-                    }
+            let (mut last, mut is_transient, mut untried) = (None, false, servers.clone());
+            while let Some(mut ticket) = self.route(&prompt, &mut untried, attempt.is_stream) {
+                ticket.reason = reason.replace("failover").unwrap_or(ticket.reason);
+                let server = Arc::clone(&ticket.server);
+                let error = match ticket.run(&attempt, &mut progress, &mut report).await {
+                    Ok(completed) => return completed,
                     Err(error) => error,
                 };
                 report(UpstreamEvent::Unanswered);
-                let rejection = judge(target, error, || probed.insert(index)).await?;
+                let rejection = judge(&server.target, error, || {
+                    probed.insert(server.address.server)
+                })
+                .await?;
                 if !progress.resume(request.sampling.is_reproducible()) {
                     let rejection = rejection.filter(|_| attempt.is_relayed);
                     return Err(
                         rejection.map_or(Failure::Error(ProcessError::Lost), Failure::Rejected)
                     );
                 }
-                is_transient |= rejection
-                    .as_ref()
-                    .is_none_or(|rejection| rejection.status >= 500);
+                is_transient |= rejection.as_ref().is_none_or(|it| it.status >= 500);
                 last = rejection
-                    .filter(|rejection| (400..=500).contains(&rejection.status))
+                    .filter(|it| (400..=500).contains(&it.status))
                     .or(last);
             }
             if let Some(rejection) =
@@ -169,38 +251,126 @@ impl Servers {
         Err(Failure::Error(ProcessError::ServersAway))
     }
 
-    fn attempt(&self, request: UpstreamRequest<'_>) -> Attempt {
-        let built;
-        let raw = if let Some(relayed) = request.relayed {
-            relayed
-        } else {
-            built = RawRequest::of(&self.card.name, request.prompt, request.sampling);
-            &built
+    /// The prefixes of a request's prompt, and the servers that may get it.
+    fn candidates(&self, raw: &RawRequest, salt: Option<&str>) -> (Prefixes, Vec<Arc<Server>>) {
+        let model: String = raw.get("model").unwrap_or_default();
+        let seed = xxh3_64_with_seed(
+            model.as_bytes(),
+            xxh3_64(salt.unwrap_or_default().as_bytes()),
+        );
+        let servers = match &raw.server {
+            Some(name) => self.fleet.called(name),
+            None => self.fleet.candidates(&model, model == self.card.name),
         };
-        Attempt {
-            route: if raw.is_chat {
-                "chat/completions"
-            } else {
-                "completions"
-            },
-            body: raw.body(self.salted.then_some(request.salt)).into(),
-            canary: raw.canary().into(),
-            is_stream: raw.is_stream(),
-            is_relayed: request.relayed.is_some(),
+        (Prefixes::new(seed, raw.prompt_parts()), servers)
+    }
+
+    /// Has a prefiller store the prompt, if the decoders lack much of it. Without that, a decoder computes it.
+    async fn prefill(
+        &self,
+        raw: &RawRequest,
+        salt: Option<&str>,
+        prompt: &Prefixes,
+        (mut prefillers, decoders): (Vec<Arc<Server>>, &[Arc<Server>]),
+    ) -> Option<()> {
+        prefillers.first()?;
+        let decoders: Vec<_> = decoders.iter().map(|it| it.address).collect();
+        let choice = self
+            .routing
+            .with(|router, now_ms| router.choose(prompt, &decoders, now_ms));
+        choice.filter(|it| it.uncached > PREFILL_BYTES_MIN)?;
+        let attempt = Attempt::new(&raw.for_prefill()?, salt, true);
+        loop {
+            let ticket = self.route(prompt, &mut prefillers, true)?;
+            let server = Arc::clone(&ticket.server);
+            match ticket.run(&attempt, &mut Progress::default(), |_| {}).await {
+                Ok(_) => return Some(()),
+                Err(error) => judge(&server.target, error, || true).await.ok()?,
+            };
         }
     }
 
-    fn order(&self, beginnings: &[u64]) -> Vec<(usize, &Target)> {
-        let standing = |target: &Target| ServerStatus {
-            available: target.is_available(),
-            in_progress: target.in_progress(),
+    /// Takes the best server out of `untried`, and counts the request as sent to it.
+    fn route<'a>(
+        &'a self,
+        prompt: &'a Prefixes,
+        untried: &mut Vec<Arc<Server>>,
+        is_stream: bool,
+    ) -> Option<Ticket<'a>> {
+        untried.retain(|server| server.target.is_available());
+        let addresses: Vec<_> = untried.iter().map(|it| it.address).collect();
+        let (Choice { index, reason, .. }, number) = self.routing.change(|router, now_ms| {
+            let choice = router.choose(prompt, &addresses, now_ms)?;
+            Some((choice, router.begin(choice, prompt, is_stream, now_ms)))
+        })?;
+        Some(Ticket {
+            routing: &self.routing,
+            number,
+            prompt,
+            server: untried.swap_remove(index),
+            reason,
+        })
+    }
+}
+
+/// A request that the router counts as in progress on a server, until this is dropped.
+struct Ticket<'a> {
+    routing: &'a Routing,
+    number: u64,
+    prompt: &'a Prefixes,
+    server: Arc<Server>,
+    reason: &'static str,
+}
+
+impl Ticket<'_> {
+    /// Makes the attempt, and lets the router learn from it.
+    async fn run(
+        self,
+        attempt: &Attempt,
+        progress: &mut Progress,
+        mut report: impl FnMut(UpstreamEvent<'_>),
+    ) -> Result<Result<Completed, Failure>, AttemptError> {
+        let Self {
+            routing,
+            number,
+            prompt,
+            reason,
+            ..
+        } = self;
+        let server = self.server.name.clone();
+        report(UpstreamEvent::Sent(Placement { server, reason }));
+        let mut has_begun = false;
+        let emit = |chunk: &Value| {
+            // Other events may come before the prompt is computed.
+            if !has_begun
+                && ["choices", "delta"]
+                    .iter()
+                    .any(|it| chunk.get(it).is_some())
+            {
+                has_begun = true;
+                routing.change(|router, now_ms| router.first_token(number, now_ms));
+            }
+            report(UpstreamEvent::Chunk(chunk, progress::text_of(chunk)));
         };
-        let servers: Vec<ServerStatus> = self.targets.iter().map(standing).collect();
-        let order = self.places.lock().order(beginnings, &servers);
-        order
-            .into_iter()
-            .filter_map(|index| Some((index, self.targets.get(index)?)))
-            .collect()
+        let response = attempt.run(&self.server.target, progress, emit).await;
+        let response =
+            response.inspect_err(|_| routing.with(|router, _| router.withdraw(number, prompt)))?;
+        self.server.target.judge(true);
+        Ok(
+            completed(response, attempt.is_relayed).inspect(|Completed { answer, .. }| {
+                self.server.count(answer, reason);
+                let cached = prompt.bytes * u64::from(answer.reused_tokens);
+                if let Some(cached) = cached.checked_div(answer.prompt_tokens.into()) {
+                    routing.with(|router, _| router.check(number, cached));
+                }
+            }),
+        )
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        self.routing.change(|router, _| router.end(self.number));
     }
 }
 
@@ -256,12 +426,14 @@ fn completed(
     }: Response,
     is_relayed: bool,
 ) -> Result<Completed, Failure> {
-    let count = |pointer| {
-        body.pointer(pointer)
-            .and_then(Value::as_u64)
-            .and_then(|count| u32::try_from(count).ok())
-            .unwrap_or(0)
+    let count = |pointers: &[&str]| {
+        let counts = pointers
+            .iter()
+            .filter_map(|it| body.get("usage")?.pointer(it)?.as_u64());
+        let counts = counts.map(|count| u32::try_from(count).unwrap_or(0));
+        counts.fold(0, u32::saturating_add)
     };
+    let first = |pointers: &[&str]| pointers.iter().map(|it| count(&[it])).max().unwrap_or(0);
     let reasons: Vec<_> = choices(&body)
         .iter()
         .map(|choice| choice.get("finish_reason").and_then(Value::as_str))
@@ -279,7 +451,18 @@ fn completed(
     };
     let is_normal =
         |reason: &Option<&str>| matches!(reason, Some("stop" | "length" | "tool_calls"));
-    let prompt_tokens = count("/usage/prompt_tokens");
+    // Anthropic's protocol counts cached tokens apart from the others.
+    let prompt_tokens = count(&[
+        "/input_tokens",
+        "/cache_read_input_tokens",
+        "/cache_creation_input_tokens",
+    ]);
+    let prompt_tokens = prompt_tokens.max(count(&["/prompt_tokens"]));
+    let cached = [
+        "/prompt_tokens_details/cached_tokens",
+        "/input_tokens_details/cached_tokens",
+        "/cache_read_input_tokens",
+    ];
     Ok(Completed {
         is_cacheable: is_terminated
             && !text.is_empty()
@@ -288,34 +471,13 @@ fn completed(
         answer: Answer {
             text,
             prompt_tokens,
-            completion_tokens: count("/usage/completion_tokens"),
+            completion_tokens: first(&["/completion_tokens", "/output_tokens"]),
             finish: if reasons.contains(&Some("length")) {
                 Finish::Length
             } else {
                 Finish::Stop
             },
-            reused_tokens: count("/usage/prompt_tokens_details/cached_tokens").min(prompt_tokens),
+            reused_tokens: first(&cached).min(prompt_tokens),
         },
     })
-}
-
-/// A prompt as bytes of which equal beginnings are equal beginnings to a server.
-fn text_of(prompt: &Prompt) -> Vec<u8> {
-    match prompt {
-        Prompt::Text(text) | Prompt::Rendered(text) => text.clone().into_bytes(),
-        Prompt::Tokens(tokens) => tokens
-            .iter()
-            .flat_map(|token| token.to_le_bytes())
-            .collect(),
-        Prompt::Chat(messages) => {
-            let parts = messages.iter();
-            let parts =
-                parts.flat_map(|said| [said.role.name().as_bytes(), said.content.as_bytes()]);
-            parts.collect::<Vec<_>>().concat()
-        }
-    }
-}
-
-fn digest(salt: &[u8]) -> u64 {
-    xxhash_rust::xxh3::xxh3_64(salt)
 }

@@ -36,6 +36,11 @@ impl Progress {
         self.sum.is_null()
     }
 
+    /// Records that the client has something that no other server can continue.
+    pub(super) const fn commit(&mut self) {
+        self.has_more = true;
+    }
+
     /// Prepares for another server's response; false if none can follow.
     pub(super) fn resume(&mut self, is_reproducible: bool) -> bool {
         (self.read, self.is_resumed) = (0, !self.is_empty());

@@ -9,10 +9,50 @@ use serde_json::{Value, json};
 use crate::backend::ChatMessage;
 use crate::process::{Prompt, Sampling};
 
-/// A request in `OpenAI`'s protocol. Values stay JSON text, so the order of their keys and the digits of their numbers survive.
-#[derive(Debug)]
+const TRANSFER: &str = "kv_transfer_params";
+
+/// A route of model servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Api {
+    Chat,
+    Completions,
+    Responses,
+    Messages,
+    Embeddings,
+}
+
+impl Api {
+    pub(super) const fn route(self) -> &'static str {
+        match self {
+            Self::Chat => "chat/completions",
+            Self::Completions => "completions",
+            Self::Responses => "responses",
+            Self::Messages => "messages",
+            Self::Embeddings => "embeddings",
+        }
+    }
+
+    /// The field that holds the prompt.
+    pub(crate) const fn prompt(self) -> &'static str {
+        match self {
+            Self::Chat | Self::Messages => "messages",
+            Self::Completions => "prompt",
+            Self::Responses | Self::Embeddings => "input",
+        }
+    }
+
+    /// Whether its responses consist of choices. Only those are cached, and continued on another server.
+    pub(crate) const fn has_choices(self) -> bool {
+        matches!(self, Self::Chat | Self::Completions)
+    }
+}
+
+/// A request to a model server. Values stay JSON text, so the order of their keys and the digits of their numbers survive.
+#[derive(Clone, Debug)]
 pub(crate) struct RawRequest {
-    pub(crate) is_chat: bool,
+    pub(crate) api: Api,
+    /// The only server that can answer, because it has the response that this request continues.
+    pub(crate) server: Option<String>,
     pub(crate) fields: BTreeMap<String, Box<RawValue>>,
 }
 
@@ -43,7 +83,11 @@ impl RawRequest {
         ];
         let fields = fields.into_iter().filter(|(_, value)| !value.is_null());
         Self {
-            is_chat: matches!(prompt, Prompt::Chat(_)),
+            api: match prompt {
+                Prompt::Chat(_) => Api::Chat,
+                _ => Api::Completions,
+            },
+            server: None,
             fields: fields
                 .filter_map(|(name, value)| Some((name.to_owned(), to_raw_value(&value).ok()?)))
                 .collect(),
@@ -92,13 +136,64 @@ impl RawRequest {
 
     /// The smallest streamed request to the same model.
     pub(super) fn canary(&self) -> Vec<u8> {
-        let (name, prompt) = if self.is_chat {
-            ("messages", json!([{"role": "user", "content": "."}]))
-        } else {
-            ("prompt", json!("."))
+        let model = self.get::<Value>("model");
+        let body = match self.api {
+            Api::Chat | Api::Messages => {
+                json!({"model": model, "messages": [{"role": "user", "content": "."}], "max_tokens": 1, "stream": true})
+            }
+            Api::Completions => {
+                json!({"model": model, "prompt": ".", "max_tokens": 1, "stream": true})
+            }
+            Api::Responses => {
+                json!({"model": model, "input": ".", "max_output_tokens": 1, "store": false, "stream": true})
+            }
+            Api::Embeddings => json!({"model": model, "input": "."}),
         };
-        let body = json!({"model": self.get::<Value>("model"), name: prompt, "max_tokens": 1, "stream": true});
         body.to_string().into_bytes()
+    }
+
+    /// The request that makes a server compute the prompt and store it for another; `None` if the client hands over by itself.
+    pub(super) fn for_prefill(&self) -> Option<Self> {
+        if self.api == Api::Embeddings
+            || self.server.is_some()
+            || self.fields.contains_key(TRANSFER)
+        {
+            return None;
+        }
+        let mut request = self.clone();
+        for name in [
+            "max_completion_tokens",
+            "min_tokens",
+            "n",
+            "best_of",
+            "background",
+        ] {
+            request.fields.remove(name);
+        }
+        let mut fields = vec![
+            ("stream", json!(true)),
+            (TRANSFER, json!({"do_remote_decode": true})),
+        ];
+        match self.api {
+            Api::Responses => {
+                fields.extend([("max_output_tokens", json!(1)), ("store", json!(false))])
+            }
+            _ => fields.push(("max_tokens", json!(1))),
+        }
+        for (name, value) in fields {
+            request
+                .fields
+                .insert(name.to_owned(), to_raw_value(&value).ok()?);
+        }
+        Some(request)
+    }
+
+    /// The fields that make up the prompt, in the order in which chat templates have them.
+    pub(super) fn prompt_parts(&self) -> impl Iterator<Item = &str> {
+        let names = ["tools", "system", "instructions", self.api.prompt()];
+        names
+            .into_iter()
+            .filter_map(|name| Some(self.fields.get(name)?.get()))
     }
 
     /// Hashes every field that is not about delivery.
@@ -118,7 +213,9 @@ impl RawRequest {
         let mut options: serde_json::Map<String, Value> =
             self.get("stream_options").unwrap_or_default();
         options.insert("include_usage".to_owned(), json!(true));
-        let options = to_raw_value(&options).ok().filter(|_| self.is_stream());
+        let options = to_raw_value(&options)
+            .ok()
+            .filter(|_| self.is_stream() && self.api.has_choices());
         let added = [("cache_salt", &salt), ("stream_options", &options)];
         let added = added
             .into_iter()

@@ -1,7 +1,6 @@
 //! Tests of the external backend with model servers that respond, are down, reject requests or disconnect.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -11,10 +10,10 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use ultrakv_actors::Entropy;
-use ultrakv_actors::clock::Clock;
 use ultrakv_config::{OutboundSettings, TargetSettings};
 
 use super::*;

@@ -1,0 +1,269 @@
+//! The model servers at present: those of the settings, those behind their host names, and those that an operator added.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use arc_swap::ArcSwap;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use ultrakv_config::PREFILL_PREFIX;
+use ultrakv_gateway_core::outbound::{Circuit, Outbound, OutboundError, Target};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::attempt::list_models;
+use super::router::{Address, Load};
+use crate::backend::ModelCard;
+use crate::process::Answer;
+
+/// The most servers of one host name, and the most that operators may add or drain.
+pub(super) const SERVERS_MAX: usize = 256;
+
+/// What an operator decided about a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Override {
+    pub(super) added: bool,
+    pub(super) draining: bool,
+}
+
+/// By the server's name.
+pub(super) type Overrides = BTreeMap<String, Override>;
+
+/// A model server, as one node sees it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServerReport {
+    /// Its target's name, and `@` with its address if the target has several.
+    pub name: String,
+    /// `up`, `draining` or `down`.
+    pub state: String,
+    /// Whether it only prefills.
+    pub prefill: bool,
+    /// The models that it lists.
+    pub models: Vec<String>,
+    /// Requests in progress, from all nodes.
+    pub active: u32,
+    /// An estimate of the uncached tokens of those that wait for their first token.
+    pub pending_tokens: u64,
+    /// The requests of this node that it completed.
+    pub requests: u64,
+    /// Their prompt tokens.
+    pub prompt_tokens: u64,
+    /// Those that it reported as cached.
+    pub cached_tokens: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) name: String,
+    pub(super) address: Address,
+    pub(super) target: Target,
+    pub(super) is_prefill: bool,
+    is_draining: AtomicBool,
+    /// Empty until it has listed them.
+    pub(super) models: Mutex<Vec<ModelCard>>,
+    counts: Mutex<ServerReport>,
+}
+
+impl Server {
+    fn new(name: String, target: Target, is_prefill: bool) -> Arc<Self> {
+        Arc::new(Self {
+            address: Address {
+                server: xxh3_64(name.as_bytes()),
+                host: xxh3_64(target.host().as_bytes()),
+            },
+            name,
+            target,
+            is_prefill,
+            is_draining: AtomicBool::new(false),
+            models: Mutex::default(),
+            counts: Mutex::default(),
+        })
+    }
+
+    pub(super) fn lists(&self, model: &str) -> bool {
+        self.models.lock().iter().any(|card| card.name == model)
+    }
+
+    fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn count(&self, answer: &Answer, reason: &'static str) {
+        let [prompt, cached] = [answer.prompt_tokens, answer.reused_tokens].map(u64::from);
+        let mut counts = self.counts.lock();
+        counts.requests += 1;
+        counts.prompt_tokens += prompt;
+        counts.cached_tokens += cached;
+        drop(counts);
+        metrics::counter!("ultrakv_model_server_requests_total", "server" => self.name.clone(), "reason" => reason).increment(1);
+        for (result, tokens) in [("hit", cached), ("miss", prompt - cached)] {
+            metrics::counter!("ultrakv_model_server_tokens_total", "server" => self.name.clone(), "result" => result).increment(tokens);
+        }
+    }
+
+    pub(super) fn show(&self, load: Load) {
+        let pending = u32::try_from(load.pending / 4).unwrap_or(u32::MAX);
+        metrics::gauge!("ultrakv_model_server_active", "server" => self.name.clone())
+            .set(load.active);
+        metrics::gauge!("ultrakv_model_server_pending_tokens", "server" => self.name.clone())
+            .set(pending);
+    }
+
+    pub(super) fn report(&self, load: Load) -> ServerReport {
+        let state = match self.target.circuit() {
+            _ if self.is_draining() => "draining",
+            Circuit::Closed => "up",
+            _ => "down",
+        };
+        let models = self
+            .models
+            .lock()
+            .iter()
+            .map(|it| it.name.clone())
+            .collect();
+        ServerReport {
+            name: self.name.clone(),
+            state: state.to_owned(),
+            prefill: self.is_prefill,
+            models,
+            active: load.active,
+            pending_tokens: load.pending / 4,
+            ..self.counts.lock().clone()
+        }
+    }
+}
+
+/// An entry of `model.servers`.
+#[derive(Debug)]
+struct Group {
+    server: Arc<Server>,
+    /// What its host name last resolved to; empty until that was more than one address.
+    addresses: Mutex<Vec<SocketAddr>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Fleet {
+    groups: Vec<Group>,
+    pub(super) servers: ArcSwap<Vec<Arc<Server>>>,
+}
+
+impl Fleet {
+    pub(super) fn new(names: &[String], outbound: &Outbound) -> Result<Self, OutboundError> {
+        let mut groups = Vec::new();
+        for entry in names {
+            let name = entry.strip_prefix(PREFILL_PREFIX).unwrap_or(entry);
+            let server = Server::new(
+                name.to_owned(),
+                outbound.target(name)?.clone(),
+                name != entry,
+            );
+            let addresses = Mutex::default();
+            groups.push(Group { server, addresses });
+        }
+        let servers = groups.iter().map(|it| Arc::clone(&it.server)).collect();
+        Ok(Self {
+            groups,
+            servers: ArcSwap::from_pointee(servers),
+        })
+    }
+
+    /// The server that a name of the form `TARGET@ADDRESS` stands for, if its target allows that address.
+    pub(super) fn named(&self, name: &str) -> Option<Arc<Server>> {
+        let (target, address) = name.split_once('@')?;
+        let group = &self
+            .groups
+            .iter()
+            .find(|it| it.server.name == target)?
+            .server;
+        let address: SocketAddr = address.parse().ok()?;
+        let name = format!("{target}@{address}");
+        let known = self
+            .servers
+            .load()
+            .iter()
+            .find(|it| it.name == name)
+            .cloned();
+        known.or_else(|| {
+            Some(Server::new(
+                name,
+                group.target.at(address)?,
+                group.is_prefill,
+            ))
+        })
+    }
+
+    pub(super) fn apply(&self, overrides: &Overrides) {
+        let mut servers = BTreeMap::new();
+        let mut add =
+            |server: Option<Arc<Server>>| servers.extend(server.map(|it| (it.name.clone(), it)));
+        for Group { server, addresses } in &self.groups {
+            let addresses = addresses.lock().clone();
+            add(addresses.is_empty().then(|| Arc::clone(server)));
+            for address in addresses {
+                add(self.named(&format!("{}@{address}", server.name)));
+            }
+        }
+        for (name, _) in overrides.iter().filter(|(_, it)| it.added) {
+            add(self.named(name));
+        }
+        for (name, server) in &servers {
+            let is_draining = overrides.get(name).is_some_and(|it| it.draining);
+            server.is_draining.store(is_draining, Ordering::Relaxed);
+        }
+        let present = Arc::new(servers.values().cloned().collect());
+        let before = self.servers.swap(present);
+        let gone = before.iter().filter(|it| !servers.contains_key(&it.name));
+        gone.for_each(|server| server.show(Load::default()));
+    }
+
+    /// Looks the host names up. One that does not resolve keeps its servers.
+    pub(super) async fn resolve(&self) {
+        let resolve = async |group: &Group| {
+            let mut found = group.server.target.addresses().await;
+            found.truncate(SERVERS_MAX);
+            let mut addresses = group.addresses.lock();
+            if found.len() > usize::from(addresses.is_empty()) {
+                *addresses = found;
+            }
+        };
+        join_all(self.groups.iter().map(resolve)).await;
+    }
+
+    /// Asks the servers for their models. One that does not answer keeps its list.
+    pub(super) async fn list_models(&self) {
+        let list = async |server: Arc<Server>| {
+            if let Some(models) = list_models(&server.target).await {
+                *server.models.lock() = models;
+            }
+        };
+        join_all(self.servers.load_full().to_vec().into_iter().map(list)).await;
+    }
+
+    /// The server of this name. If its target has more addresses by now, it is one of those.
+    pub(super) fn called(&self, name: &str) -> Vec<Arc<Server>> {
+        let mut servers = self.servers.load().to_vec();
+        let is_present = servers.iter().any(|it| it.name == name);
+        servers.retain(|it| {
+            name == if is_present {
+                &it.name
+            } else {
+                it.target.name()
+            }
+        });
+        servers
+    }
+
+    /// The servers that take new requests for a model. Some servers list no models, and some accept names that they do not list.
+    pub(super) fn candidates(&self, model: &str, is_default: bool) -> Vec<Arc<Server>> {
+        let mut servers = self.servers.load().to_vec();
+        if !is_default || servers.iter().any(|server| server.lists(model)) {
+            servers.retain(|it| it.lists(model) || is_default && it.models.lock().is_empty());
+        }
+        servers.retain(|server| !server.is_draining());
+        servers
+    }
+}

@@ -1,0 +1,228 @@
+//! Keeps the list of servers current, and lets operators change it for the whole cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use tokio_util::sync::CancellationToken;
+use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::{Domain, RequestError};
+use ultrakv_cluster::{ClusterHandle, EntryError, EntryOptions, OnlyIf, RouterHandler};
+use ultrakv_gateway_core::outbound::Circuit;
+use ultrakv_gateway_core::problem::Problem;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Servers;
+use super::fleet::{Override, Overrides, SERVERS_MAX, ServerReport};
+
+const OVERRIDES_EVERY: Duration = Duration::from_secs(1);
+const DISCOVER_EVERY: Duration = Duration::from_secs(5);
+/// The entry with the [`Overrides`] as JSON. Its name has the format's version.
+const OVERRIDES_KEY: &[u8] = b"overrides-v1";
+
+impl Servers {
+    /// Discovers servers and models once, and from then on in the background, where it also shares routing with the other nodes.
+    pub async fn start(self: &Arc<Self>, cluster: ClusterHandle, stop: CancellationToken) {
+        self.refresh(&cluster).await;
+        self.discover().await;
+        let (servers, routing) = (Arc::clone(self), Arc::clone(&self.routing));
+        let boot = xxh3_64(cluster.boot_id().to_string().as_bytes());
+        let handler: Arc<RouterHandler> =
+            Arc::new(move |request| Arc::clone(&routing).serve(boot, request).boxed());
+        cluster.serve_router(Arc::downgrade(&handler));
+        tokio::spawn(stop.run_until_cancelled_owned(async move {
+            let _served = handler;
+            let refresh = async {
+                loop {
+                    tokio::time::sleep(OVERRIDES_EVERY).await;
+                    servers.refresh(&cluster).await;
+                }
+            };
+            let discover = async {
+                loop {
+                    tokio::time::sleep(DISCOVER_EVERY).await;
+                    servers.discover().await;
+                }
+            };
+            tokio::join!(refresh, discover, servers.routing.follow_all(&cluster));
+        }));
+    }
+
+    async fn discover(&self) {
+        self.fleet.resolve().await;
+        self.fleet.apply(&self.overrides.lock().await.1);
+        self.fleet.list_models().await;
+    }
+
+    async fn refresh(&self, cluster: &ClusterHandle) {
+        // Held across the read, so that an older value cannot replace a newer one.
+        let mut overrides = self.overrides.lock().await;
+        let deadline = cluster.clock().deadline(OVERRIDES_EVERY);
+        if let Ok(stored) = read(cluster, deadline).await
+            && stored != *overrides
+        {
+            self.fleet.apply(&stored.1);
+            *overrides = stored;
+        }
+        drop(overrides);
+        let (servers, has_lookups) = (
+            self.fleet.servers.load_full(),
+            !cluster.model_lookups().is_empty(),
+        );
+        // A server that stopped has lost its cache.
+        let running = servers
+            .iter()
+            .filter(|it| it.target.circuit() == Circuit::Closed);
+        let running: Vec<u64> = running.map(|it| it.address.server).collect();
+        let loads = self.routing.with(|router, now_ms| {
+            if has_lookups || servers.iter().any(|server| server.is_prefill) {
+                router.note_connectors();
+            }
+            router.retain(|server| running.contains(&server));
+            router.loads(now_ms)
+        });
+        for server in servers.iter() {
+            server.show(
+                loads
+                    .get(&server.address.server)
+                    .copied()
+                    .unwrap_or_default(),
+            );
+        }
+    }
+
+    /// Every server, by name.
+    #[must_use]
+    pub fn reports(&self) -> Vec<ServerReport> {
+        let loads = self.routing.with(|router, now_ms| router.loads(now_ms));
+        let load = |server| loads.get(&server).copied().unwrap_or_default();
+        let servers = self.fleet.servers.load();
+        servers
+            .iter()
+            .map(|it| it.report(load(it.address.server)))
+            .collect()
+    }
+
+    /// Adds a server unless it is known, and sets whether it is draining.
+    ///
+    /// # Errors
+    /// If no server can have this name, or the change cannot be stored.
+    pub async fn put(
+        &self,
+        cluster: &ClusterHandle,
+        name: &str,
+        draining: bool,
+        deadline: Deadline,
+    ) -> Result<(), Problem> {
+        let known = self.fleet.servers.load_full();
+        let find = |name: &str| known.iter().find(|it| it.name == name).cloned();
+        let server = find(name).or_else(|| self.fleet.named(name)).ok_or_else(|| {
+            Problem::bad_request("model_server_invalid", "no model server can have this name")
+                .hint("use TARGET@IP:PORT, with a target of model.servers whose url or networks include that address")
+        })?;
+        let change = |overrides: &mut Overrides| {
+            let before = overrides.get(&server.name);
+            let added = before.map_or(find(&server.name).is_none(), |it| it.added);
+            overrides.insert(server.name.clone(), Override { added, draining });
+            overrides.retain(|name, it| it.added || it.draining && find(name).is_some());
+            if overrides.len() <= SERVERS_MAX {
+                return Ok(());
+            }
+            Err(Problem::bad_request(
+                "model_servers_full",
+                "256 model servers are added or draining",
+            )
+            .hint("remove one, or put the servers behind one host name"))
+        };
+        self.change(cluster, change, deadline).await
+    }
+
+    /// Removes a server that [`Self::put`] added. Its requests in progress continue.
+    ///
+    /// # Errors
+    /// If there is no such server, or the change cannot be stored.
+    pub async fn remove(
+        &self,
+        cluster: &ClusterHandle,
+        name: &str,
+        deadline: Deadline,
+    ) -> Result<(), Problem> {
+        let change = |overrides: &mut Overrides| match overrides.remove(name) {
+            Some(Override { added: true, .. }) => Ok(()),
+            _ => Err(Problem::not_found(
+                "model_server_not_added",
+                "no model server was added under this name",
+            )
+            .hint("a server from the settings or from DNS can only be drained")),
+        };
+        self.change(cluster, change, deadline).await
+    }
+
+    async fn change(
+        &self,
+        cluster: &ClusterHandle,
+        change: impl Fn(&mut Overrides) -> Result<(), Problem>,
+        deadline: Deadline,
+    ) -> Result<(), Problem> {
+        let (domain, entries) = (
+            domain(cluster)?,
+            cluster.entries(cluster.strongest_entry_ack()),
+        );
+        // Ends with the deadline at the latest.
+        loop {
+            let (only_if, mut overrides) = read(cluster, deadline).await?;
+            change(&mut overrides)?;
+            let value = serde_json::to_vec(&overrides).unwrap_or_default().into();
+            let options = EntryOptions {
+                only_if,
+                ..EntryOptions::kept(None)
+            };
+            match entries
+                .put(&domain, OVERRIDES_KEY, value, options, deadline)
+                .await
+            {
+                Ok(_) => break,
+                Err(EntryError::Conflict { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.refresh(cluster).await;
+        self.fleet.list_models().await;
+        Ok(())
+    }
+}
+
+fn domain(cluster: &ClusterHandle) -> Result<Domain, EntryError> {
+    Ok(cluster
+        .own_domain("ultrakv model servers")
+        .ok_or(RequestError::Stopped)?)
+}
+
+/// The condition for replacing the stored overrides, and those.
+async fn read(
+    cluster: &ClusterHandle,
+    deadline: Deadline,
+) -> Result<(OnlyIf, Overrides), EntryError> {
+    let found = cluster
+        .entry_get(&domain(cluster)?, OVERRIDES_KEY, deadline)
+        .await?;
+    Ok(found.map_or((OnlyIf::Absent, Overrides::new()), |found| {
+        (
+            OnlyIf::Version(found.version),
+            serde_json::from_slice(&found.value).unwrap_or_default(),
+        )
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overrides_of_version_1_keep_their_golden_text() {
+        let golden = r#"{"vllm@10.0.0.9:8000":{"added":true,"draining":false}}"#;
+        let overrides: Overrides = serde_json::from_str(golden).unwrap();
+        assert!(overrides["vllm@10.0.0.9:8000"].added);
+        assert_eq!(serde_json::to_string(&overrides).unwrap(), golden);
+    }
+}

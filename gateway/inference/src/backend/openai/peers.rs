@@ -1,0 +1,238 @@
+//! Shares the router's events and load between nodes, so that all route alike.
+//!
+//! Each node keeps one request open to every other, which is answered as soon as something changes there.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use ultrakv_actors::clock::Clock;
+use ultrakv_cluster::{ClusterHandle, NodeId};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::router::{Event, Loads, Router};
+
+/// A request is answered after this time even if nothing changed.
+const QUIET: Duration = Duration::from_secs(1);
+/// A peer that does not answer within this time causes no load.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// For so long after its start, a node asks for all that the others have heard, including its own last run.
+const NEW_FOR: Duration = Duration::from_secs(30);
+/// At most 2 MiB.
+const PAGE_EVENTS: usize = 256;
+
+/// How much of a peer's run has been read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Cursor {
+    boot: u64,
+    next_event: u64,
+    /// The number of changes; `None` while more events are waiting.
+    changes: Option<u64>,
+    wants_history: bool,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Update {
+    cursor: Cursor,
+    events: Vec<Event>,
+    loads: Loads,
+    has_connectors: bool,
+}
+
+/// The router of a node.
+#[derive(Debug)]
+pub(super) struct Routing {
+    router: Mutex<Router>,
+    changes: watch::Sender<u64>,
+    clock: Clock,
+}
+
+impl Routing {
+    pub(super) fn new(clock: Clock) -> Self {
+        Self {
+            router: Mutex::default(),
+            changes: watch::Sender::new(0),
+            clock,
+        }
+    }
+
+    /// Calls the router with the time in milliseconds, for what does not concern other nodes.
+    pub(super) fn with<T>(&self, call: impl FnOnce(&mut Router, u64) -> T) -> T {
+        call(&mut self.router.lock(), self.clock.now().0)
+    }
+
+    /// The same, and then updates the other nodes.
+    pub(super) fn change<T>(&self, call: impl FnOnce(&mut Router, u64) -> T) -> T {
+        let result = self.with(call);
+        self.changes.send_modify(|changes| *changes += 1);
+        result
+    }
+
+    /// Answers a peer's request. `boot` identifies this run.
+    pub(super) async fn serve(self: Arc<Self>, boot: u64, request: Bytes) -> Bytes {
+        let mut cursor: Cursor = rmp_serde::from_slice(&request).unwrap_or_default();
+        if cursor.boot != boot {
+            (cursor.boot, cursor.next_event, cursor.changes) = (boot, 0, None);
+        }
+        let mut changes = self.changes.subscribe();
+        let changed = changes.wait_for(|changes| Some(*changes) != cursor.changes);
+        drop(tokio::time::timeout(QUIET, changed).await);
+        cursor.changes = Some(*changes.borrow());
+        let update = self.with(|router, now_ms| update(router, cursor, now_ms));
+        rmp_serde::to_vec(&update).unwrap_or_default().into()
+    }
+
+    async fn follow(self: Arc<Self>, cluster: ClusterHandle, peer: NodeId, wants_history: bool) {
+        let id = xxh3_64(peer.to_string().as_bytes());
+        let mut cursor = Cursor {
+            wants_history,
+            ..Cursor::default()
+        };
+        loop {
+            let request = rmp_serde::to_vec(&cursor).unwrap_or_default().into();
+            let deadline = cluster.clock().deadline(ANSWER_WITHIN);
+            let response = cluster.ask_router(peer, request, deadline).await;
+            let update = response.and_then(|it| rmp_serde::from_slice::<Update>(&it).ok());
+            let Some(update) = update else {
+                self.with(|router, _| router.peers.remove(&id));
+                if !cluster.peers().contains(&peer) {
+                    return;
+                }
+                tokio::time::sleep(QUIET).await;
+                continue;
+            };
+            cursor = update.cursor;
+            let peers = self.with(|router, _| {
+                update
+                    .events
+                    .into_iter()
+                    .for_each(|event| router.apply(event, false));
+                router.peers.insert(id, update.loads);
+                if update.has_connectors {
+                    router.note_connectors();
+                }
+                router.peers.len()
+            });
+            // In a large cluster, a node sends some thousand requests a second at most.
+            if let Ok(ms @ 4..) = u64::try_from(peers) {
+                tokio::time::sleep(Duration::from_millis(ms)).await;
+            }
+        }
+    }
+
+    /// Follows every other member. Never returns.
+    pub(super) async fn follow_all(self: &Arc<Self>, cluster: &ClusterHandle) {
+        let (mut tasks, started) = (JoinSet::new(), cluster.clock().stopwatch());
+        let mut followed = BTreeMap::<NodeId, AbortHandle>::new();
+        loop {
+            while tasks.try_join_next().is_some() {}
+            followed.retain(|_, task| !task.is_finished());
+            for peer in cluster.peers() {
+                followed.entry(peer).or_insert_with(|| {
+                    tasks.spawn(Arc::clone(self).follow(
+                        cluster.clone(),
+                        peer,
+                        started.elapsed() < NEW_FOR,
+                    ))
+                });
+            }
+            tokio::time::sleep(QUIET).await;
+        }
+    }
+}
+
+fn update(router: &Router, mut cursor: Cursor, now_ms: u64) -> Update {
+    let mut events = Vec::new();
+    let first = router
+        .log
+        .partition_point(|(number, ..)| *number < cursor.next_event);
+    for (number, is_own, event) in router.log.range(first..) {
+        if events.len() == PAGE_EVENTS {
+            cursor.changes = None;
+            break;
+        }
+        events.extend((*is_own || cursor.wants_history).then(|| event.clone()));
+        cursor.next_event = number + 1;
+    }
+    cursor.wants_history &= cursor.changes.is_none();
+    Update {
+        cursor,
+        events,
+        loads: router.own_loads(now_ms),
+        has_connectors: router.has_connectors(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::prefix::Prefixes;
+    use super::super::router::{Address, Load};
+    use super::*;
+
+    #[test]
+    fn a_new_node_gets_all_events_in_pages_and_then_only_the_peers_own() {
+        let mut router = Router::default();
+        let add = |router: &mut Router, count| {
+            (0..count).for_each(|it| router.apply(Event::Withdrawn(it, Vec::new()), it % 2 == 0));
+        };
+        let mut cursor = Cursor {
+            wants_history: true,
+            ..Cursor::default()
+        };
+        for (added, expected) in [(300, 256), (0, 44), (10, 5), (0, 0)] {
+            add(&mut router, added);
+            cursor.changes = Some(0);
+            let update = update(&router, cursor, 0);
+            assert_eq!(update.events.len(), expected);
+            cursor = update.cursor;
+        }
+    }
+
+    #[test]
+    fn version_1_keeps_its_golden_bytes() {
+        let prefixes = Prefixes {
+            digests: vec![6],
+            bytes: 7,
+        };
+        let update = Update {
+            cursor: Cursor {
+                boot: 1,
+                next_event: 2,
+                changes: Some(3),
+                wants_history: true,
+            },
+            events: vec![
+                Event::Sent(Address { server: 4, host: 5 }, prefixes),
+                Event::Withdrawn(4, vec![6]),
+                Event::Timed {
+                    server: 4,
+                    bytes: 7,
+                    ms: 8,
+                },
+                Event::Checked {
+                    server: None,
+                    age: 9,
+                    is_hit: true,
+                },
+            ],
+            loads: [(
+                4,
+                Load {
+                    pending: 7,
+                    active: 1,
+                },
+            )]
+            .into(),
+            has_connectors: false,
+        };
+        let golden = b"\x94\x94\x01\x02\x03\xc3\x94\x81\xa4Sent\x92\x92\x04\x05\x92\x91\x06\x07\x81\xa9Withdrawn\x92\x04\x91\x06\
+            \x81\xa5Timed\x93\x04\x07\x08\x81\xa7Checked\x93\xc0\x09\xc3\x81\x04\x92\x07\x01\xc2";
+        assert_eq!(rmp_serde::to_vec(&update).unwrap(), golden);
+        assert_eq!(rmp_serde::from_slice::<Update>(golden).unwrap(), update);
+    }
+}

@@ -1,0 +1,217 @@
+//! Prompts as digests of their prefixes, and an estimate of the prefixes that a K/V cache holds.
+//!
+//! There is no tokenizer: sizes are bytes of the request's JSON.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// About 64 tokens of English.
+const STEP_BYTES_MIN: u64 = 256;
+/// A step is at least this part of the text before it, so that a prompt of any length has few digests.
+const STEP_DIVISOR: u64 = 64;
+/// So much Base64 is taken for a part of an image or a recording, and for one token.
+const MEDIA_BYTES: usize = 1_024;
+
+/// Where each step ends.
+static ENDS: LazyLock<Vec<u64>> = LazyLock::new(|| {
+    let next = |end: &u64| Some(end + STEP_BYTES_MIN.max(end / STEP_DIVISOR));
+    let ends = std::iter::successors(Some(STEP_BYTES_MIN), next);
+    ends.take_while(|end| *end < 1 << 32).collect()
+});
+
+/// The digests of a prompt's prefixes, from the shortest to the whole prompt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Prefixes {
+    pub(super) digests: Vec<u64>,
+    pub(super) bytes: u64,
+}
+
+impl Prefixes {
+    /// Prompts with different seeds share no prefix.
+    pub(super) fn new<'a>(seed: u64, parts: impl IntoIterator<Item = &'a str>) -> Self {
+        let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/\\".contains(byte);
+        let mut text = Vec::new();
+        for chunk in (parts.into_iter()).flat_map(|part| part.as_bytes().chunks(MEDIA_BYTES)) {
+            if chunk.len() == MEDIA_BYTES && chunk.iter().all(is_base64) {
+                text.extend(xxh3_64(chunk).to_le_bytes().into_iter().take(4));
+            } else {
+                text.extend_from_slice(chunk);
+            }
+        }
+        let (mut digests, mut start) = (Vec::new(), 0);
+        for end in &*ENDS {
+            let end = usize::try_from(*end).map_or(text.len(), |end| end.min(text.len()));
+            let before = digests.last().copied().unwrap_or(seed);
+            let step = text.get(start..end).unwrap_or_default();
+            digests.push(xxh3_64_with_seed(step, before));
+            start = end;
+            if end == text.len() {
+                break;
+            }
+        }
+        let bytes = u64::try_from(start).unwrap_or(u64::MAX);
+        Self { digests, bytes }
+    }
+
+    /// The length of the first `steps` steps.
+    fn bytes_of(&self, steps: usize) -> u64 {
+        let end = steps.checked_sub(1).and_then(|last| ENDS.get(last));
+        end.map_or(0, |end| self.bytes.min(*end))
+    }
+}
+
+/// The last use of a prefix.
+#[derive(Clone, Copy, Debug)]
+struct Use {
+    /// [`Cache::written`] at that time.
+    written: u64,
+    host: u64,
+}
+
+/// What a cache has of a prompt.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Match {
+    /// The steps that it was given at some time, and their bytes.
+    pub(super) steps: usize,
+    pub(super) given: u64,
+    /// The bytes that it probably still holds.
+    pub(super) held: u64,
+    /// The machine that computed those.
+    pub(super) host: u64,
+    /// If much was given: a position well inside of it, and its age. A response shows whether that was still held.
+    pub(super) check: Option<(u64, u64)>,
+}
+
+/// A cache that evicts what was least recently used. The age of a prefix is the number of bytes written since its last use.
+#[derive(Debug)]
+pub(super) struct Cache {
+    young: BTreeMap<u64, Use>,
+    /// Forgotten when `young` is full again.
+    old: BTreeMap<u64, Use>,
+    digests_max: usize,
+    written: u64,
+    /// The age at which a prefix is evicted.
+    pub(super) capacity: u64,
+}
+
+impl Cache {
+    pub(super) const fn new(digests_max: usize, capacity: u64) -> Self {
+        Self {
+            young: BTreeMap::new(),
+            old: BTreeMap::new(),
+            digests_max,
+            written: 0,
+            capacity,
+        }
+    }
+
+    fn get(&self, digest: &u64) -> Option<&Use> {
+        self.young.get(digest).or_else(|| self.old.get(digest))
+    }
+
+    fn age(&self, digest: &u64) -> Option<u64> {
+        Some(self.written - self.get(digest)?.written)
+    }
+
+    pub(super) fn find(&self, prompt: &Prefixes) -> Match {
+        // A prefix is used whenever a longer one is, so ages rise along a prompt.
+        let digests = prompt.digests.as_slice();
+        let steps_below =
+            |limit| digests.partition_point(|it| self.age(it).is_some_and(|age| age < limit));
+        let (steps, held) = (steps_below(u64::MAX), steps_below(self.capacity));
+        let last = |steps: usize| digests.get(steps.checked_sub(1)?);
+        let given = prompt.bytes_of(steps);
+        // Tokens are not spread evenly over bytes, and servers cache whole blocks.
+        let inside = ENDS.partition_point(|end| *end <= given / 4 * 3);
+        let age = last(inside).and_then(|digest| self.age(digest));
+        let age = age.filter(|_| inside >= 2 && given >= prompt.bytes / 4);
+        Match {
+            steps,
+            given,
+            held: prompt.bytes_of(held),
+            host: last(held)
+                .and_then(|it| self.get(it))
+                .map_or(0, |it| it.host),
+            check: age.map(|age| (prompt.bytes_of(inside), age)),
+        }
+    }
+
+    /// Records that a server on `host` computes what the cache lacks of a prompt.
+    pub(super) fn add(&mut self, prompt: &Prefixes, host: u64) {
+        let found = self.find(prompt);
+        self.written += prompt.bytes - found.held;
+        // A chain continues on the node that has most of it.
+        let is_continued = found.held > prompt.bytes / 2;
+        let used = Use {
+            written: self.written,
+            host: if is_continued { found.host } else { host },
+        };
+        if self.young.len() + prompt.digests.len() > self.digests_max {
+            self.old = std::mem::take(&mut self.young);
+        }
+        (self.young).extend(prompt.digests.iter().map(|digest| (*digest, used)));
+    }
+
+    pub(super) fn remove(&mut self, digests: &[u64]) {
+        for digest in digests {
+            self.young.remove(digest);
+            self.old.remove(digest);
+        }
+    }
+
+    /// Whether this result for a prefix of this age contradicts the capacity.
+    pub(super) const fn is_unexpected(&self, age: u64, is_hit: bool) -> bool {
+        is_hit == (age >= self.capacity)
+    }
+
+    /// A hit proves a capacity. A miss can have other causes, so it corrects it only by a step.
+    pub(super) fn learn(&mut self, age: u64, is_hit: bool) {
+        if self.is_unexpected(age, is_hit) {
+            self.capacity = match is_hit {
+                true => age.saturating_add(age / 2 + STEP_BYTES_MIN),
+                false => self.capacity.min(self.written) / 5 * 4,
+            };
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// A prompt with a KiB for each number.
+    pub(in super::super) fn prompt(parts: impl IntoIterator<Item = u32>) -> Prefixes {
+        let parts: Vec<_> = parts.into_iter().map(|it| format!("{it:1024}")).collect();
+        Prefixes::new(0, parts.iter().map(String::as_str))
+    }
+
+    #[test]
+    fn a_long_prompt_has_few_digests_and_is_matched_closely() {
+        let (mut cache, long) = (Cache::new(1_000, u64::MAX), prompt(0..4_000));
+        assert!(long.digests.len() < 450);
+        cache.add(&prompt(0..3_000), 0);
+        assert!((2_950..=3_000).contains(&(cache.find(&long).held / 1_024)));
+    }
+
+    #[test]
+    fn seeds_and_images_tell_prompts_apart_and_an_image_weighs_little() {
+        let with = |seed, image: &str| Prefixes::new(seed, [image.repeat(1 << 18).as_str()]);
+        assert_eq!(with(0, "AAA/").bytes, 4_096);
+        assert_ne!(with(0, "AAA/").digests[0], with(0, "AAB/").digests[0]);
+        assert_ne!(with(0, "AAA/").digests[0], with(1, "AAA/").digests[0]);
+    }
+
+    #[test]
+    fn memory_is_bounded_and_the_latest_prompts_are_kept() {
+        let mut cache = Cache::new(100, u64::MAX);
+        (0..500).for_each(|number| cache.add(&prompt([number]), 0));
+        assert!(cache.young.len() + cache.old.len() <= 200);
+        assert_eq!(
+            [0, 499].map(|it| cache.find(&prompt([it])).held),
+            [0, 1_024]
+        );
+    }
+}

@@ -1,0 +1,392 @@
+//! Chooses the server with the earliest predicted first token. A pure state machine: the time is an argument.
+//!
+//! What it knows of caches and speeds follows from [`Event`]s, which nodes exchange. Load is exchanged as it stands.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::prefix::{Cache, Match, Prefixes};
+
+/// Uncached work also delays later requests, and evicts their prefixes, so it counts this many times more.
+const WORK_WEIGHT: f64 = 3.0;
+/// Loading from the shared cache, in percent of computing: on the machine that computed the prefix, and on another.
+const LOAD_PERCENT: (u64, u64) = (5, 15);
+/// The prefill speed until one is measured: 10 000 tokens a second.
+const BYTES_PER_MS: f64 = 40.0;
+/// Differences in speed count once they add up to this time.
+const SPEED_EVIDENCE_MS: f64 = 1_000.0;
+/// The measurements of each server that its speed is based on.
+const SPEED_SAMPLES: f64 = 64.0;
+/// Digests in each of the two generations of a cache: some 200 prompts of 100 KiB for a server, and 3 000 for the shared one.
+const DIGESTS_MAX: (usize, usize) = (1 << 15, 1 << 19);
+const SERVERS_MAX: usize = 1_024;
+/// The events that are kept for other nodes.
+const EVENTS_MAX: usize = 8_192;
+
+/// The digests of a server's name and of its machine's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Address {
+    pub(super) server: u64,
+    pub(super) host: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Event {
+    Sent(Address, Prefixes),
+    /// The server failed before it computed these prefixes.
+    Withdrawn(u64, Vec<u64>),
+    /// The first token came after `ms`, with `bytes` to compute until then.
+    Timed {
+        server: u64,
+        bytes: u64,
+        ms: u64,
+    },
+    /// Whether a server, or else the shared cache, still held a prefix of this age.
+    Checked {
+        server: Option<u64>,
+        age: u64,
+        is_hit: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Load {
+    /// The uncached bytes of the requests that wait for their first token.
+    pub(super) pending: u64,
+    pub(super) active: u32,
+}
+
+/// By server.
+pub(super) type Loads = BTreeMap<u64, Load>;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Choice {
+    /// The position among the candidates.
+    pub(super) index: usize,
+    /// The bytes that no cache holds for it.
+    pub(super) uncached: u64,
+    /// The bytes to compute there, and the equivalent of those to load.
+    work: u64,
+    pub(super) reason: &'static str,
+    address: Address,
+    pending: u64,
+    own: Match,
+    shared: Match,
+}
+
+/// A request of this node in progress.
+#[derive(Debug)]
+struct Open {
+    choice: Choice,
+    sent_ms: u64,
+    /// Its work is pending until this time. The first token of a response that is not streamed can only be predicted.
+    pending_until_ms: u64,
+}
+
+#[derive(Debug)]
+struct Server {
+    cache: Cache,
+    /// Decaying sums of [`Event::Timed`].
+    timed_bytes: f64,
+    timed_ms: f64,
+    /// Servers that report cached tokens may leave out a zero.
+    reports_hits: bool,
+}
+
+impl Default for Server {
+    fn default() -> Self {
+        Self {
+            cache: Cache::new(DIGESTS_MAX.0, u64::MAX),
+            timed_bytes: 0.0,
+            timed_ms: 0.0,
+            reports_hits: false,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Router {
+    servers: BTreeMap<u64, Server>,
+    shared: Cache,
+    has_connectors: bool,
+    open: BTreeMap<u64, Open>,
+    next_request: u64,
+    /// The load that each other node causes.
+    pub(super) peers: BTreeMap<u64, Loads>,
+    /// The latest events with their numbers, and whether they are this node's own.
+    pub(super) log: VecDeque<(u64, bool, Event)>,
+}
+
+impl Default for Router {
+    fn default() -> Self {
+        Self {
+            servers: BTreeMap::new(),
+            shared: Cache::new(DIGESTS_MAX.1, 0),
+            has_connectors: false,
+            open: BTreeMap::new(),
+            next_request: 0,
+            peers: BTreeMap::new(),
+            log: VecDeque::new(),
+        }
+    }
+}
+
+impl Router {
+    pub(super) const fn has_connectors(&self) -> bool {
+        self.has_connectors
+    }
+
+    /// Assumes that the servers share a cache, until their responses show otherwise.
+    pub(super) const fn note_connectors(&mut self) {
+        if !self.has_connectors {
+            (self.has_connectors, self.shared.capacity) = (true, u64::MAX);
+        }
+    }
+
+    /// Forgets all other servers.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(u64) -> bool) {
+        self.servers.retain(|server, _| is_kept(*server));
+    }
+
+    /// The load that this node causes.
+    pub(super) fn own_loads(&self, now_ms: u64) -> Loads {
+        let mut loads = Loads::new();
+        for open in self.open.values() {
+            let load = loads.entry(open.choice.address.server).or_default();
+            load.pending += open.choice.work * u64::from(now_ms < open.pending_until_ms);
+            load.active += 1;
+        }
+        loads
+    }
+
+    pub(super) fn loads(&self, now_ms: u64) -> Loads {
+        let mut loads = self.own_loads(now_ms);
+        for (server, other) in self.peers.values().flatten() {
+            let load = loads.entry(*server).or_default();
+            load.pending = load.pending.saturating_add(other.pending);
+            load.active = load.active.saturating_add(other.active);
+        }
+        loads
+    }
+
+    /// The milliseconds that these servers take for a byte.
+    fn pace<'a>(servers: impl Iterator<Item = &'a Server>) -> f64 {
+        let add = |(ms, bytes), it: &Server| (ms + it.timed_ms, bytes + it.timed_bytes);
+        let (ms, bytes) = servers.fold((1.0, BYTES_PER_MS), add);
+        ms / bytes
+    }
+
+    pub(super) fn choose(
+        &self,
+        prompt: &Prefixes,
+        candidates: &[Address],
+        now_ms: u64,
+    ) -> Option<Choice> {
+        let (loads, shared) = (self.loads(now_ms), self.shared.find(prompt));
+        let load = |it: &Address| loads.get(&it.server).copied().unwrap_or_default();
+        let idlest = candidates.iter().map(|it| load(it).active).min()?;
+        let pace = Self::pace(
+            candidates
+                .iter()
+                .filter_map(|it| self.servers.get(&it.server)),
+        );
+        let choices = candidates.iter().enumerate().map(|(index, address)| {
+            let (server, Load { pending, active }) =
+                (self.servers.get(&address.server), load(address));
+            let own = server.map(|it| it.cache.find(prompt)).unwrap_or_default();
+            let (work, reason) = work(prompt.bytes, &own, &shared, address.host);
+            let slowness = server.map_or(1.0, |it| {
+                (it.timed_ms + SPEED_EVIDENCE_MS) / (it.timed_bytes * pace + SPEED_EVIDENCE_MS)
+            });
+            // A few more active requests only break near ties. Thirty more outweigh a whole cached prompt.
+            let excess = f64::from(active - idlest);
+            let decoding = float(prompt.bytes) * (excess / 32.0 + excess * excess / 256.0);
+            let cost =
+                slowness * (float(pending) + float(work)) + WORK_WEIGHT * float(work) + decoding;
+            let tie = xxh3_64_with_seed(
+                &address.server.to_le_bytes(),
+                prompt.digests.last().copied().unwrap_or(0),
+            );
+            let choice = Choice {
+                index,
+                uncached: prompt.bytes - own.held.max(shared.held),
+                work,
+                reason,
+                address: *address,
+                pending,
+                own,
+                shared,
+            };
+            (cost, tie, choice)
+        });
+        let best = choices.min_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)));
+        best.map(|(.., choice)| choice)
+    }
+
+    /// Records a request as sent, and returns its number.
+    pub(super) fn begin(
+        &mut self,
+        choice: Choice,
+        prompt: &Prefixes,
+        is_stream: bool,
+        now_ms: u64,
+    ) -> u64 {
+        let pace = Self::pace(self.servers.get(&choice.address.server).into_iter());
+        let predicted_ms = whole(float(choice.pending.saturating_add(choice.work)) * pace);
+        let open = Open {
+            choice,
+            sent_ms: now_ms,
+            pending_until_ms: now_ms.saturating_add(if is_stream {
+                u64::MAX
+            } else {
+                predicted_ms
+            }),
+        };
+        self.next_request += 1;
+        self.open.insert(self.next_request, open);
+        self.apply(Event::Sent(choice.address, prompt.clone()), true);
+        self.next_request
+    }
+
+    pub(super) fn first_token(&mut self, request: u64, now_ms: u64) {
+        let Some(open) = self.open.get_mut(&request) else {
+            return;
+        };
+        open.pending_until_ms = 0;
+        let event = Event::Timed {
+            server: open.choice.address.server,
+            bytes: open.choice.pending.saturating_add(open.choice.work),
+            ms: now_ms.saturating_sub(open.sent_ms),
+        };
+        self.apply(event, true);
+    }
+
+    /// Takes back what [`Self::begin`] recorded for a request that failed.
+    pub(super) fn withdraw(&mut self, request: u64, prompt: &Prefixes) {
+        if let Some(Open { choice, .. }) = self.open.get(&request) {
+            let digests = prompt.digests.iter().skip(choice.own.steps).copied();
+            self.apply(
+                Event::Withdrawn(choice.address.server, digests.collect()),
+                true,
+            );
+        }
+    }
+
+    /// Learns capacities from the bytes of a prompt that its server reports as cached.
+    pub(super) fn check(&mut self, request: u64, cached: u64) {
+        let Some(Open { choice, .. }) = self.open.get(&request) else {
+            return;
+        };
+        let Choice {
+            address,
+            own,
+            shared,
+            ..
+        } = *choice;
+        let Some(server) = self.servers.get_mut(&address.server) else {
+            return;
+        };
+        server.reports_hits |= cached > 0;
+        // Only what the server was never given can show a hit in the shared cache.
+        let (name, cache, check) = match shared.check.filter(|(at, _)| *at > own.given / 4 * 5) {
+            Some(check) => (None, &self.shared, Some(check)),
+            None => (Some(address.server), &server.cache, own.check),
+        };
+        if let Some((at, age)) = check.filter(|_| server.reports_hits)
+            && cache.is_unexpected(age, cached >= at)
+        {
+            let is_hit = cached >= at;
+            self.apply(
+                Event::Checked {
+                    server: name,
+                    age,
+                    is_hit,
+                },
+                true,
+            );
+        }
+    }
+
+    pub(super) fn end(&mut self, request: u64) {
+        self.open.remove(&request);
+    }
+
+    pub(super) fn apply(&mut self, event: Event, is_own: bool) {
+        match &event {
+            Event::Sent(address, prompt) => {
+                if self.servers.len() < SERVERS_MAX {
+                    let server = self.servers.entry(address.server).or_default();
+                    server.cache.add(prompt, address.host);
+                }
+                self.shared.add(prompt, address.host);
+            }
+            Event::Withdrawn(server, digests) => {
+                if let Some(server) = self.servers.get_mut(server) {
+                    server.cache.remove(digests);
+                }
+            }
+            Event::Timed { server, bytes, ms } => {
+                // All sums decay, so that a server that was slow once is tried again.
+                let count = u64::try_from(self.servers.len()).map_or(1.0, float);
+                let kept = 1.0 - 1.0 / (SPEED_SAMPLES * count);
+                for (id, it) in &mut self.servers {
+                    let own = f64::from(u8::from(id == server));
+                    it.timed_bytes = it.timed_bytes * kept + own * float(*bytes);
+                    it.timed_ms = it.timed_ms * kept + own * float(*ms);
+                }
+            }
+            Event::Checked {
+                server: None,
+                age,
+                is_hit,
+            } => self.shared.learn(*age, *is_hit),
+            Event::Checked {
+                server: Some(server),
+                age,
+                is_hit,
+            } => {
+                if let Some(server) = self.servers.get_mut(server) {
+                    server.cache.learn(*age, *is_hit);
+                }
+            }
+        }
+        let number = self.log.back().map_or(0, |(number, ..)| number + 1);
+        if self.log.len() == EVENTS_MAX {
+            self.log.pop_front();
+        }
+        self.log.push_back((number, is_own, event));
+    }
+}
+
+/// The bytes that a server would compute, or the equivalent of loading them, and the reason to choose it.
+fn work(bytes: u64, own: &Match, shared: &Match, host: u64) -> (u64, &'static str) {
+    // What seems evicted counts a little, so that a capacity that was estimated too low gets corrected.
+    let cached = own.held + own.given.saturating_sub(own.held) / 4;
+    let percent = if shared.host == host {
+        LOAD_PERCENT.0
+    } else {
+        LOAD_PERCENT.1
+    };
+    let loaded = shared.held.saturating_sub(cached);
+    let reason = match () {
+        () if loaded > bytes / 4 => "shared",
+        () if own.held > bytes / 4 => "prefix",
+        () => "load",
+    };
+    (bytes - cached - loaded + loaded * percent / 100, reason)
+}
+
+#[expect(clippy::as_conversions, reason = "estimates need no more precision")]
+const fn float(number: u64) -> f64 {
+    number as f64
+}
+
+#[expect(clippy::as_conversions, reason = "the conversion saturates")]
+const fn whole(number: f64) -> u64 {
+    number as u64
+}

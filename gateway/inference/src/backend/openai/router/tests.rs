@@ -1,0 +1,118 @@
+//! Tests of the routing decision on two servers.
+
+use super::super::prefix::tests::prompt;
+use super::*;
+
+const BOTH: [Address; 2] = [
+    Address { server: 0, host: 0 },
+    Address { server: 1, host: 1 },
+];
+
+fn best(router: &Router, prompt: &Prefixes) -> (usize, &'static str) {
+    let choice = router.choose(prompt, &BOTH, 0).unwrap();
+    (choice.index, choice.reason)
+}
+
+fn send(router: &mut Router, server: usize, prompt: &Prefixes) -> u64 {
+    let choice = router.choose(prompt, &BOTH[server..=server], 0).unwrap();
+    router.begin(choice, prompt, true, 0)
+}
+
+/// A whole request, of which the server reports this share as cached.
+fn serve(router: &mut Router, server: usize, prompt: &Prefixes, percent: u64) {
+    let request = send(router, server, prompt);
+    router.check(request, prompt.bytes * percent / 100);
+    router.end(request);
+}
+
+#[test]
+fn a_prompt_follows_its_prefix_until_the_wait_there_costs_more() {
+    let mut router = Router::default();
+    let first = send(&mut router, 1, &prompt(0..10));
+    assert_eq!(best(&router, &prompt(0..11)), (1, "prefix"));
+    let long = send(&mut router, 1, &prompt(100..150));
+    assert_eq!(best(&router, &prompt(0..11)), (0, "load"));
+    router.first_token(long, 0);
+    assert_eq!(best(&router, &prompt(0..11)), (1, "prefix"));
+    router.withdraw(first, &prompt(0..10));
+    assert_eq!(best(&router, &prompt(0..11)), (0, "load"));
+}
+
+#[test]
+fn many_decoding_requests_spread_a_common_prefix() {
+    let mut router = Router::default();
+    let spread_after = (0..100).position(|_| {
+        let request = send(&mut router, 1, &prompt(0..70));
+        router.first_token(request, 0);
+        best(&router, &prompt(0..71)).0 == 0
+    });
+    assert!((16..40).contains(&spread_after.unwrap()));
+}
+
+#[test]
+fn work_that_is_not_streamed_is_pending_for_its_predicted_time() {
+    let (mut router, prompt) = (Router::default(), prompt(0..40));
+    let choice = router.choose(&prompt, &BOTH[..1], 0).unwrap();
+    router.begin(choice, &prompt, false, 0);
+    assert_eq!(
+        [1_000, 1_100].map(|ms| router.loads(ms)[&0].pending),
+        [prompt.bytes, 0]
+    );
+}
+
+#[test]
+fn a_slow_server_gets_work_only_when_the_fast_one_has_a_queue() {
+    let mut router = Router::default();
+    for number in 0..40 {
+        let server = number % 2;
+        let request = send(
+            &mut router,
+            server,
+            &prompt([1_000 + u32::try_from(number).unwrap()]),
+        );
+        router.first_token(request, [400, 100][server]);
+        router.end(request);
+    }
+    send(&mut router, 1, &prompt(0..10));
+    assert_eq!(best(&router, &prompt(10..20)).0, 1);
+    send(&mut router, 1, &prompt(20..40));
+    assert_eq!(best(&router, &prompt(10..20)).0, 0);
+}
+
+#[test]
+fn misses_and_hits_teach_the_size_of_a_cache() {
+    let mut router = Router::default();
+    let nth = |number: u32| prompt(number * 4..number * 4 + 4);
+    let is_held = |router: &Router, number| router.servers[&0].cache.find(&nth(number)).held > 0;
+    (0..100).for_each(|number| serve(&mut router, 0, &nth(number), 1));
+    assert!(is_held(&router, 40));
+    (60..70).for_each(|number| serve(&mut router, 0, &nth(number), 0));
+    assert!(!is_held(&router, 40) && is_held(&router, 95));
+    serve(&mut router, 0, &nth(39), 100);
+    assert!(is_held(&router, 40));
+}
+
+#[test]
+fn a_hit_on_another_server_shows_a_shared_cache_and_lets_a_busy_server_shed() {
+    let mut router = Router::default();
+    serve(&mut router, 0, &prompt(0..20), 0);
+    serve(&mut router, 0, &prompt(100..120), 0);
+    send(&mut router, 0, &prompt(200..220));
+    assert_eq!(best(&router, &prompt(100..121)), (0, "prefix"));
+    serve(&mut router, 1, &prompt(0..21), 95);
+    assert_eq!(best(&router, &prompt(100..121)), (1, "shared"));
+}
+
+#[test]
+fn a_shared_prefix_is_loaded_on_the_machine_that_computed_it() {
+    let mut router = Router::default();
+    router.note_connectors();
+    serve(&mut router, 1, &prompt(0..20), 0);
+    for (hosts, index) in [([0, 1], 1), ([1, 0], 0)] {
+        let others = [(2, hosts[0]), (3, hosts[1])].map(|(server, host)| Address { server, host });
+        assert_eq!(
+            router.choose(&prompt(0..21), &others, 0).unwrap().index,
+            index
+        );
+    }
+}
