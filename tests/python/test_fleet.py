@@ -120,8 +120,11 @@ exec unshare --mount sh -c 'mount --bind {hosts} /etc/hosts && exec "$@"' sh {bi
     with clientlib.start_node(wrapper, {"outbound": {"targets": {"all": target}}, "model": {"name": "m", "servers": ["all"]}}) as node:
         names = [f"all@127.0.0.{host}:{port}" for host in (2, 3)]
         assert {server_of(node, document()) for _ in range(30)} == set(names)
+        admin(node, "PUT", names[0], {"draining": True})
         hosts.write_text("127.0.0.3 engines.test\n")
-        wait_until(lambda: list(admin(node)) == names[1:], "the address to go")
+        wait_until(lambda: list(admin(node)) == ["all"], "the address to go")
+        hosts.write_text("127.0.0.2 engines.test\n127.0.0.3 engines.test\n")
+        wait_until(lambda: [server["state"] for server in admin(node).values()] == ["up", "up"], "a new server at that address")
 
 
 def test_a_stored_response_is_continued_on_its_server_and_only_by_its_service(binary, serve):
@@ -132,14 +135,16 @@ def test_a_stored_response_is_continued_on_its_server_and_only_by_its_service(bi
         server.play(events, Reply(response | {"id": "resp_2", "previous_response_id": "resp_1"}))
     with clientlib.start_node(binary, settings(**servers)) as node:
         responses = client_of(node).responses
-        raw = responses.with_raw_response.create(model="m", input="hello", stream=True)
+        raw = responses.with_raw_response.create(model="m", input="hello", stream=True, extra_body={"request_id": "resp_9"})
         holder, (first,) = raw.headers["x-ultrakv-route"][0], {event.response.id for event in raw.parse()}
         assert admin(node, "PUT", holder, {"draining": True})[holder]["prompt_tokens"] == 7
         raw = responses.with_raw_response.create(model="m", input="more", previous_response_id=first)
         assert (raw.headers["x-ultrakv-route"], raw.parse().previous_response_id) == (f"{holder}; reason=stored", first)
         sent = [json.loads(body) for body in servers[holder].bodies]
         assert (sent[1]["previous_response_id"], len(sent[1]["cache_salt"]), "stream_options" in sent[0]) == ("resp_1", 64, False)
-        assert responses.retrieve(first).id == first
+        assert responses.retrieve(first).id == first and "request_id" not in sent[0]
+        with pytest.raises(openai.BadRequestError, match="background"):
+            responses.create(model="m", input="hello", background=True)
         for service, name in [("other", first), ("default", "resp_1")]:
             with pytest.raises(openai.NotFoundError, match="response_not_found"):
                 client_of(node, service).responses.retrieve(name)
@@ -151,7 +156,7 @@ def test_messages_and_embeddings_pass_through_and_fail_over(binary, serve):
     events = [{"type": "message_start", "message": {"usage": usage}}, {"type": "content_block_delta", "delta": {"text": "hi"}}]
     message = {"model": "m", "messages": [], "max_tokens": 9, "temperature": 0, "stream": True}
     with clientlib.start_node(binary, settings(a=server)) as node:
-        server.play(Reply({}, 503), [*events, {"type": "message_stop"}], events)
+        server.play([{"type": "error", "error": {"message": "overloaded"}}], [*events, {"type": "message_stop"}], events)
         for last in ("message_stop", "error"):
             status, text = send(node.http, "POST", "/v1/messages", message)
             names = [line.removeprefix("event: ") for line in text.splitlines() if line.startswith("event:")]
@@ -174,6 +179,9 @@ def test_a_prefiller_computes_long_prompts_first_and_is_not_needed(binary, serve
         assert first["cache_salt"] == second["cache_salt"] and "max_completion_tokens" not in first
         assert (route(node, f"{text} And then?"), len(prefiller.bodies)) == ("d; reason=prefix", 1)
         assert route(node, document()) == "d; reason=load"
+        decoder.play(Reply({}, 503))
+        prefiller.play(whole({"content": "ok"}))
+        assert route(node, "hello") == "p; reason=failover"
 
 
 def test_gateways_share_prefixes_load_and_draining_and_a_restarted_one_catches_up(binary, serve):

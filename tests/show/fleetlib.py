@@ -20,12 +20,12 @@ import nodes
 import zmq
 from aiohttp import web
 
-# A block of a trace is sent as this many words of one token.
-WORDS = 64
+# A block of a trace is sent as fewer words, each of one token.
+BLOCK_TOKENS, WORDS = 512, 64
 PREFILL_TOKENS_PER_S, DECODE_S = 10_000, 0.02
 # With this many requests decoding, a token takes twice as long; with four times as many, so does prefilling.
 BATCH = 32
-CACHE_TOKENS, SHARED_CACHE_TOKENS = 1_024_000, 50_000_000
+CACHE_BLOCKS, SHARED_CACHE_BLOCKS = 2_000, 100_000
 # Loading from the shared cache, relative to prefilling. tests/show/vllm-prefix measures 0.01 on a CPU.
 LOAD_COST = 0.1
 
@@ -39,11 +39,13 @@ class Request:
 
 
 def read_trace(path, count):
-    """The requests, and the tokens of a block."""
-    rows = [json.loads(line) for line in path.read_text().splitlines()]
-    rows = [row for row in rows if row.get("hash_ids")][:count]
-    block_tokens = 1 << round(sum(row["input_length"] for row in rows) / sum(len(row["hash_ids"]) for row in rows) / 1.4).bit_length()
-    return [Request(row["timestamp"] / 1000, row["hash_ids"], row["input_length"], row["output_length"]) for row in rows], block_tokens
+    """Generated traces have no lengths; their responses get 50 to 500 tokens."""
+    rows, dice = map(json.loads, path.read_text().splitlines()), random.Random(1)
+    requests = []
+    for row in itertools.islice((row for row in rows if row.get("hash_ids")), count):
+        lengths = row.get("input_length", len(row["hash_ids"]) * BLOCK_TOKENS), row.get("output_length", dice.randint(50, 500))
+        requests.append(Request(row["timestamp"] / 1000, row["hash_ids"], *lengths))
+    return requests
 
 
 @functools.cache
@@ -73,16 +75,16 @@ class Cache:
 class Engine:
     """Prefills one request at a time, in the order of arrival."""
 
-    def __init__(self, block_tokens, shared, speed):
-        self.block_tokens, self.shared, self.speed = block_tokens, shared, speed
-        self.cache = Cache(CACHE_TOKENS // block_tokens)
+    def __init__(self, shared, speed):
+        self.shared, self.speed = shared, speed
+        self.cache = Cache(CACHE_BLOCKS)
         self.busy_until, self.decodes_end = 0, []
 
     def admit(self, request):
         """The times of the first and the last token, the cached tokens, and vLLM's KV events."""
         found, evicted = self.cache.use(request.blocks)
         loadable = sum(1 for _ in itertools.takewhile(self.shared.blocks.__contains__, request.blocks))
-        own, cached = (min(blocks * self.block_tokens, request.prompt_tokens - 1) for blocks in (found, max(found, loadable)))
+        own, cached = (min(blocks * BLOCK_TOKENS, request.prompt_tokens - 1) for blocks in (found, max(found, loadable)))
         start = max(self.busy_until, request.time)
         self.decodes_end = [end for end in self.decodes_end if end > start]
         load = len(self.decodes_end) / BATCH

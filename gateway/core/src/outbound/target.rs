@@ -196,6 +196,22 @@ impl Target {
         self.endpoint.addresses(&self.inner.reach).await
     }
 
+    /// The body of a GET, of any status, outside the target's limits, counters and circuit. The caller must bound the time.
+    pub async fn peek(&self, path: &str) -> Option<Vec<u8>> {
+        let mut request = self.endpoint.client.get(self.url_of(path).ok()?);
+        if let Some(token) = &self.inner.token {
+            request = request.header(header::AUTHORIZATION, token.clone());
+        }
+        let (mut response, mut body) = (request.send().await.ok()?, Vec::new());
+        while let Some(piece) = response.chunk().await.ok()? {
+            body.extend_from_slice(&piece);
+            if u64::try_from(body.len()).ok()? > self.inner.answer_bytes_max {
+                return None;
+            }
+        }
+        Some(body)
+    }
+
     /// The name or address of its machine.
     #[must_use]
     pub fn host(&self) -> &str {

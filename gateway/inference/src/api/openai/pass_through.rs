@@ -5,7 +5,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, Method};
+use axum::http::HeaderMap;
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
 use serde_json::value::to_raw_value;
@@ -31,7 +31,6 @@ where
     OpenApiRouter::new()
         .routes(routes!(responses))
         .routes(routes!(retrieve))
-        .routes(routes!(cancel))
         .routes(routes!(messages))
         .routes(routes!(embeddings))
 }
@@ -87,6 +86,17 @@ async fn pass(
     let (mut raw, cache_salt) = read(processor, api, body)?;
     let mut ids = None;
     if api == Api::Responses {
+        if raw
+            .get::<Value>("background")
+            .is_some_and(|it| !it.is_null() && it != false)
+        {
+            let detail = "background responses would escape quotas and load balancing";
+            return Err(Problem::bad_request("field_invalid", detail)
+                .hint("use `stream`")
+                .param("background"));
+        }
+        // vLLM would take this for the response's id, which could be that of another service's.
+        raw.fields.remove("request_id");
         let ids = ids.insert(Ids::new(processor, caller)?);
         if let Some(previous) = raw.get::<String>(PREVIOUS) {
             let (server, id) = ids.open(processor, &previous)?;
@@ -120,45 +130,12 @@ async fn retrieve(
     AnswerBy(deadline): AnswerBy,
     Path(id): Path<String>,
 ) -> Result<Response, Problem> {
-    stored(&processor, &caller, deadline, &id, (Method::GET, "")).await
-}
-
-/// Cancels a response that a model server computes in the background.
-#[utoipa::path(post, path = "/v1/responses/{id}/cancel", tag = "openai",
-    params(("id" = String, Path, description = "The response's id.")),
-    responses(
-        (status = 200, description = "The response.", body = Object),
-        (status = 404, description = "This service has no such response."),
-    ))]
-async fn cancel(
-    State(processor): State<Processor>,
-    caller: Caller,
-    AnswerBy(deadline): AnswerBy,
-    Path(id): Path<String>,
-) -> Result<Response, Problem> {
-    stored(
-        &processor,
-        &caller,
-        deadline,
-        &id,
-        (Method::POST, "/cancel"),
-    )
-    .await
-}
-
-async fn stored(
-    processor: &Processor,
-    caller: &Caller,
-    deadline: Deadline,
-    id: &str,
-    (method, action): (Method, &str),
-) -> Result<Response, Problem> {
-    let ids = Ids::new(processor, caller)?;
-    let (server, id) = ids.open(processor, id)?;
-    let route = format!("responses/{id}{action}");
+    let ids = Ids::new(&processor, &caller)?;
+    let (server, id) = ids.open(&processor, &id)?;
+    let route = format!("responses/{id}");
     match processor
         .require_servers()?
-        .call(&server, method, &route, deadline)
+        .get(&server, &route, deadline)
         .await
     {
         Ok(mut body) => {
@@ -201,7 +178,7 @@ impl Ids {
         sealed: &'a str,
     ) -> Result<(String, &'a str), Problem> {
         let (id, _) = sealed.rsplit_once('_').unwrap_or_default();
-        // vLLM lets a client choose the id, which becomes part of a path.
+        // The id becomes part of a path.
         let is_plain = id
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));

@@ -244,7 +244,7 @@ async fn pass_through(
         for event in reader.read(&bytes) {
             let event = event.ok_or(AttemptError::Broken)?;
             let kind = event.get("type").and_then(Value::as_str);
-            if let (None, Some(rejection)) = (kind, Rejection::inside(&event)) {
+            if let (None | Some("error"), Some(rejection)) = (kind, Rejection::inside(&event)) {
                 return Err(AttemptError::Rejected(rejection));
             }
             for pointer in ["/usage", "/response/usage", "/message/usage"] {
@@ -266,15 +266,11 @@ async fn pass_through(
     Err(AttemptError::Broken)
 }
 
-/// The models that a server lists. While its circuit is open, this is also the trial call.
+/// The models that a server lists, which may be none; `None` if it does not answer.
 pub(super) async fn list_models(target: &Target) -> Option<Vec<ModelCard>> {
-    let call = match target.circuit() {
-        Circuit::Closed => models(target).judged_by_caller(),
-        _ if target.is_available() => models(target),
-        _ => return None,
-    };
-    let list = async { object(&target.call_once(&call).await.ok()?.whole().await.ok()?) };
-    let list = tokio::time::timeout(PROBE_TIME, list).await.ok()??;
+    let path = path(target, "models");
+    let list = tokio::time::timeout(PROBE_TIME, target.peek(&path)).await;
+    let list = object(&list.ok()??).unwrap_or_default();
     let card = |model: &Value| {
         let context = model.get("max_model_len").and_then(Value::as_u64);
         Some(ModelCard {
@@ -283,7 +279,11 @@ pub(super) async fn list_models(target: &Target) -> Option<Vec<ModelCard>> {
             gpu: false,
         })
     };
-    let models = list.get("data")?.as_array()?.iter();
+    let models = list
+        .get("data")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
     Some(models.filter_map(card).take(MODELS_MAX).collect())
 }
 

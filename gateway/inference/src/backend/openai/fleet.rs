@@ -1,9 +1,9 @@
 //! The model servers at present: those of the settings, those behind their host names, and those that an operator added.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use arc_swap::ArcSwap;
 use futures::future::join_all;
@@ -20,6 +20,8 @@ use crate::process::Answer;
 
 /// The most servers of one host name, and the most that operators may add or drain.
 pub(super) const SERVERS_MAX: usize = 256;
+/// Addresses outlast so many lookups without a result. After that they may be another machine's.
+const FAILED_LOOKUPS_MAX: u32 = 3;
 
 /// What an operator decided about a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +65,8 @@ pub(super) struct Server {
     pub(super) target: Target,
     pub(super) is_prefill: bool,
     is_draining: AtomicBool,
+    /// Whether it did not answer the last request for its models.
+    is_silent: AtomicBool,
     /// Empty until it has listed them.
     pub(super) models: Mutex<Vec<ModelCard>>,
     counts: Mutex<ServerReport>,
@@ -79,6 +83,7 @@ impl Server {
             target,
             is_prefill,
             is_draining: AtomicBool::new(false),
+            is_silent: AtomicBool::new(false),
             models: Mutex::default(),
             counts: Mutex::default(),
         })
@@ -88,7 +93,7 @@ impl Server {
         self.models.lock().iter().any(|card| card.name == model)
     }
 
-    fn is_draining(&self) -> bool {
+    pub(super) fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::Relaxed)
     }
 
@@ -116,7 +121,7 @@ impl Server {
     pub(super) fn report(&self, load: Load) -> ServerReport {
         let state = match self.target.circuit() {
             _ if self.is_draining() => "draining",
-            Circuit::Closed => "up",
+            Circuit::Closed if !self.is_silent.load(Ordering::Relaxed) => "up",
             _ => "down",
         };
         let models = self
@@ -141,8 +146,9 @@ impl Server {
 #[derive(Debug)]
 struct Group {
     server: Arc<Server>,
-    /// What its host name last resolved to; empty until that was more than one address.
+    /// What its host name last resolved to. Of several addresses, each is a server.
     addresses: Mutex<Vec<SocketAddr>>,
+    failed_lookups: AtomicU32,
 }
 
 #[derive(Debug)]
@@ -161,8 +167,11 @@ impl Fleet {
                 outbound.target(name)?.clone(),
                 name != entry,
             );
-            let addresses = Mutex::default();
-            groups.push(Group { server, addresses });
+            groups.push(Group {
+                server,
+                addresses: Mutex::default(),
+                failed_lookups: AtomicU32::new(0),
+            });
         }
         let servers = groups.iter().map(|it| Arc::clone(&it.server)).collect();
         Ok(Self {
@@ -200,9 +209,15 @@ impl Fleet {
         let mut servers = BTreeMap::new();
         let mut add =
             |server: Option<Arc<Server>>| servers.extend(server.map(|it| (it.name.clone(), it)));
-        for Group { server, addresses } in &self.groups {
+        for Group {
+            server, addresses, ..
+        } in &self.groups
+        {
             let addresses = addresses.lock().clone();
-            add(addresses.is_empty().then(|| Arc::clone(server)));
+            if addresses.len() < 2 {
+                add(Some(Arc::clone(server)));
+                continue;
+            }
             for address in addresses {
                 add(self.named(&format!("{}@{address}", server.name)));
             }
@@ -220,40 +235,80 @@ impl Fleet {
         gone.for_each(|server| server.show(Load::default()));
     }
 
-    /// Looks the host names up. One that does not resolve keeps its servers.
+    /// Looks the host names up.
     pub(super) async fn resolve(&self) {
         let resolve = async |group: &Group| {
             let mut found = group.server.target.addresses().await;
             found.truncate(SERVERS_MAX);
-            let mut addresses = group.addresses.lock();
-            if found.len() > usize::from(addresses.is_empty()) {
-                *addresses = found;
+            if !found.is_empty()
+                || group.failed_lookups.fetch_add(1, Ordering::Relaxed) >= FAILED_LOOKUPS_MAX
+            {
+                group.failed_lookups.store(0, Ordering::Relaxed);
+                *group.addresses.lock() = found;
             }
         };
         join_all(self.groups.iter().map(resolve)).await;
     }
 
-    /// Asks the servers for their models. One that does not answer keeps its list.
+    /// Asks the servers for their models. One that lists none keeps its last list.
     pub(super) async fn list_models(&self) {
         let list = async |server: Arc<Server>| {
-            if let Some(models) = list_models(&server.target).await {
+            let models = list_models(&server.target).await;
+            server.is_silent.store(models.is_none(), Ordering::Relaxed);
+            if let Some(models) = models.filter(|models| !models.is_empty()) {
                 *server.models.lock() = models;
             }
         };
         join_all(self.servers.load_full().to_vec().into_iter().map(list)).await;
     }
 
-    /// The server of this name. If its target has more addresses by now, it is one of those.
+    /// Opens the circuit of a target with several addresses while all of theirs are open, which its metric and report then show.
+    pub(super) fn judge_targets(&self) {
+        for Group {
+            server, addresses, ..
+        } in &self.groups
+        {
+            if addresses.lock().len() > 1 {
+                let servers = self.called(&server.name);
+                server.target.judge(
+                    servers
+                        .iter()
+                        .any(|it| it.target.circuit() == Circuit::Closed),
+                );
+            }
+        }
+    }
+
+    /// The names under which a present server can have stored a response. A name changes with its target's number of addresses.
+    pub(super) fn names(&self) -> BTreeSet<String> {
+        let mut names: BTreeSet<_> = self
+            .servers
+            .load()
+            .iter()
+            .map(|it| it.name.clone())
+            .collect();
+        for Group {
+            server, addresses, ..
+        } in &self.groups
+        {
+            names.insert(server.name.clone());
+            names.extend(
+                addresses
+                    .lock()
+                    .iter()
+                    .map(|it| format!("{}@{it}", server.name)),
+            );
+        }
+        names
+    }
+
+    /// The server with one of [`Self::names`], or else all of its target.
     pub(super) fn called(&self, name: &str) -> Vec<Arc<Server>> {
         let mut servers = self.servers.load().to_vec();
-        let is_present = servers.iter().any(|it| it.name == name);
-        servers.retain(|it| {
-            name == if is_present {
-                &it.name
-            } else {
-                it.target.name()
-            }
-        });
+        match servers.iter().any(|it| it.name == name) {
+            true => servers.retain(|it| it.name == name),
+            false => servers.retain(|it| name.split('@').next() == Some(it.target.name())),
+        }
         servers
     }
 

@@ -24,7 +24,7 @@ impl Servers {
     /// Discovers servers and models once, and from then on in the background, where it also shares routing with the other nodes.
     pub async fn start(self: &Arc<Self>, cluster: ClusterHandle, stop: CancellationToken) {
         self.refresh(&cluster).await;
-        self.discover().await;
+        self.discover(&cluster).await;
         let (servers, routing) = (Arc::clone(self), Arc::clone(&self.routing));
         let boot = xxh3_64(cluster.boot_id().to_string().as_bytes());
         let handler: Arc<RouterHandler> =
@@ -41,16 +41,31 @@ impl Servers {
             let discover = async {
                 loop {
                     tokio::time::sleep(DISCOVER_EVERY).await;
-                    servers.discover().await;
+                    servers.discover(&cluster).await;
                 }
             };
             tokio::join!(refresh, discover, servers.routing.follow_all(&cluster));
         }));
     }
 
-    async fn discover(&self) {
+    async fn discover(&self, cluster: &ClusterHandle) {
+        let before = self.fleet.servers.load_full();
         self.fleet.resolve().await;
         self.fleet.apply(&self.overrides.lock().await.1);
+        let present = self.fleet.servers.load_full();
+        // The next server at such an address is another one.
+        for drained in before.iter().filter(|it| it.is_draining()) {
+            if present.iter().all(|it| it.name != drained.name) {
+                let forget = |overrides: &mut Overrides| {
+                    overrides.remove(&drained.name);
+                    Ok(())
+                };
+                drop(
+                    self.change(cluster, forget, cluster.clock().deadline(DISCOVER_EVERY))
+                        .await,
+                );
+            }
+        }
         self.fleet.list_models().await;
     }
 
@@ -65,6 +80,7 @@ impl Servers {
             *overrides = stored;
         }
         drop(overrides);
+        self.fleet.judge_targets();
         let (servers, has_lookups) = (
             self.fleet.servers.load_full(),
             !cluster.model_lookups().is_empty(),
@@ -124,7 +140,7 @@ impl Servers {
             let before = overrides.get(&server.name);
             let added = before.map_or(find(&server.name).is_none(), |it| it.added);
             overrides.insert(server.name.clone(), Override { added, draining });
-            overrides.retain(|name, it| it.added || it.draining && find(name).is_some());
+            overrides.retain(|_, it| it.added || it.draining);
             if overrides.len() <= SERVERS_MAX {
                 return Ok(());
             }
@@ -134,7 +150,9 @@ impl Servers {
             )
             .hint("remove one, or put the servers behind one host name"))
         };
-        self.change(cluster, change, deadline).await
+        self.change(cluster, change, deadline).await?;
+        self.fleet.list_models().await;
+        Ok(())
     }
 
     /// Removes a server that [`Self::put`] added. Its requests in progress continue.
@@ -187,7 +205,6 @@ impl Servers {
             }
         }
         self.refresh(cluster).await;
-        self.fleet.list_models().await;
         Ok(())
     }
 }

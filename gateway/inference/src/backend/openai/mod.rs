@@ -99,6 +99,15 @@ pub(crate) struct Completed {
     pub(crate) is_cacheable: bool,
 }
 
+impl Completed {
+    /// What a prefiller computed is not a hit, although the decoder loaded it.
+    fn after(mut self, prefiller_reused: Option<u32>) -> Self {
+        let reused = &mut self.answer.reused_tokens;
+        *reused = prefiller_reused.map_or(*reused, |tokens| tokens.min(*reused));
+        self
+    }
+}
+
 /// Why no server gave a response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
@@ -151,26 +160,20 @@ impl Servers {
         self.fleet.servers.load().iter().any(|it| it.lists(model))
     }
 
-    /// The names under which a present server can have stored a response.
     pub(crate) fn names(&self) -> BTreeSet<String> {
-        let servers = self.fleet.servers.load();
-        let names = servers
-            .iter()
-            .flat_map(|it| [it.name.as_str(), it.target.name()]);
-        names.map(str::to_owned).collect()
+        self.fleet.names()
     }
 
-    /// Sends a request without a body to the server of this name.
-    pub(crate) async fn call(
+    /// Reads a route of the server of this name.
+    pub(crate) async fn get(
         &self,
         name: &str,
-        method: Method,
         route: &str,
         deadline: Deadline,
     ) -> Result<Value, Failure> {
         let mut failure = Failure::Error(ProcessError::ServersAway);
         for server in self.fleet.called(name) {
-            let call = Call::new(method.clone(), path(&server.target, route), deadline);
+            let call = Call::new(Method::GET, path(&server.target, route), deadline);
             match server.target.call_once(&call.judged_by_caller()).await {
                 Ok(reply) if reply.status.is_success() => {
                     let body = reply.whole().await.ok().and_then(|it| wire::object(&it));
@@ -197,33 +200,34 @@ impl Servers {
             &built
         };
         let salt = self.salted.then_some(request.salt);
-        let (prompt, mut servers) = self.candidates(raw, salt);
-        let mut reason = raw.server.as_ref().map(|_| "stored");
-        if servers
+        let (prompt, servers) = self.candidates(raw, salt);
+        let is_usable = servers
             .iter()
-            .any(|it| !it.is_prefill && it.target.is_available())
-        {
-            let prefillers = servers.extract_if(.., |it| it.is_prefill).collect();
-            if self
-                .prefill(raw, salt, &prompt, (prefillers, &servers))
-                .await
-                .is_some()
-            {
-                reason = Some("prefilled");
-            }
-        }
+            .filter(|it| it.target.is_available())
+            .cloned();
+        let (prefillers, mut untried): (Vec<_>, Vec<_>) = is_usable.partition(|it| it.is_prefill);
+        let prefilled = self
+            .prefill((raw, salt), &prompt, (prefillers, &untried), &mut report)
+            .await;
+        let mut reason = prefilled
+            .map(|_| "prefilled")
+            .or(raw.server.as_ref().map(|_| "stored"));
         let attempt = Attempt::new(raw, salt, request.relayed.is_some());
         let (mut progress, mut probed) = (Progress::default(), BTreeSet::new());
         for round in 0..ROUNDS_MAX {
             if round > 0 {
                 tokio::time::sleep(ROUND_PAUSE * round).await;
             }
-            let (mut last, mut is_transient, mut untried) = (None, false, servers.clone());
+            // Prefillers decode too if no other server does.
+            if untried.is_empty() {
+                untried.clone_from(&servers);
+            }
+            let (mut last, mut is_transient) = (None, false);
             while let Some(mut ticket) = self.route(&prompt, &mut untried, attempt.is_stream) {
                 ticket.reason = reason.replace("failover").unwrap_or(ticket.reason);
                 let server = Arc::clone(&ticket.server);
                 let error = match ticket.run(&attempt, &mut progress, &mut report).await {
-                    Ok(completed) => return completed,
+                    Ok(completed) => return completed.map(|it| it.after(prefilled)),
                     Err(error) => error,
                 };
                 report(UpstreamEvent::Unanswered);
@@ -265,14 +269,14 @@ impl Servers {
         (Prefixes::new(seed, raw.prompt_parts()), servers)
     }
 
-    /// Has a prefiller store the prompt, if the decoders lack much of it. Without that, a decoder computes it.
+    /// Has a prefiller store the prompt, if the decoders lack much of it. Returns its cached tokens.
     async fn prefill(
         &self,
-        raw: &RawRequest,
-        salt: Option<&str>,
+        (raw, salt): (&RawRequest, Option<&str>),
         prompt: &Prefixes,
         (mut prefillers, decoders): (Vec<Arc<Server>>, &[Arc<Server>]),
-    ) -> Option<()> {
+        mut report: impl FnMut(UpstreamEvent<'_>),
+    ) -> Option<u32> {
         prefillers.first()?;
         let decoders: Vec<_> = decoders.iter().map(|it| it.address).collect();
         let choice = self
@@ -283,8 +287,14 @@ impl Servers {
         loop {
             let ticket = self.route(prompt, &mut prefillers, true)?;
             let server = Arc::clone(&ticket.server);
-            match ticket.run(&attempt, &mut Progress::default(), |_| {}).await {
-                Ok(_) => return Some(()),
+            // The quota is charged from here on, but the prefiller's token is not the client's.
+            let report = |event: UpstreamEvent<'_>| {
+                if matches!(event, UpstreamEvent::Sent(_)) {
+                    report(event);
+                }
+            };
+            match ticket.run(&attempt, &mut Progress::default(), report).await {
+                Ok(completed) => return Some(completed.ok()?.answer.reused_tokens),
                 Err(error) => judge(&server.target, error, || true).await.ok()?,
             };
         }
@@ -348,7 +358,10 @@ impl Ticket<'_> {
                     .any(|it| chunk.get(it).is_some())
             {
                 has_begun = true;
-                routing.change(|router, now_ms| router.first_token(number, now_ms));
+                routing.change(|router, now_ms| {
+                    router.first_token(number, now_ms);
+                    router.computed(number, prompt);
+                });
             }
             report(UpstreamEvent::Chunk(chunk, progress::text_of(chunk)));
         };
@@ -356,6 +369,9 @@ impl Ticket<'_> {
         let response =
             response.inspect_err(|_| routing.with(|router, _| router.withdraw(number, prompt)))?;
         self.server.target.judge(true);
+        if !has_begun {
+            routing.with(|router, _| router.computed(number, prompt));
+        }
         Ok(
             completed(response, attempt.is_relayed).inspect(|Completed { answer, .. }| {
                 self.server.count(answer, reason);

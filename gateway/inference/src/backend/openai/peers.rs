@@ -207,7 +207,8 @@ mod tests {
                 wants_history: true,
             },
             events: vec![
-                Event::Sent(Address { server: 4, host: 5 }, prefixes),
+                Event::Sent(Address { server: 4, host: 5 }, prefixes.clone()),
+                Event::Computed(5, prefixes),
                 Event::Withdrawn(4, vec![6]),
                 Event::Timed {
                     server: 4,
@@ -230,7 +231,8 @@ mod tests {
             .into(),
             has_connectors: false,
         };
-        let golden = b"\x94\x94\x01\x02\x03\xc3\x94\x81\xa4Sent\x92\x92\x04\x05\x92\x91\x06\x07\x81\xa9Withdrawn\x92\x04\x91\x06\
+        let golden = b"\x94\x94\x01\x02\x03\xc3\x95\x81\xa4Sent\x92\x92\x04\x05\x92\x91\x06\x07\
+            \x81\xa8Computed\x92\x05\x92\x91\x06\x07\x81\xa9Withdrawn\x92\x04\x91\x06\
             \x81\xa5Timed\x93\x04\x07\x08\x81\xa7Checked\x93\xc0\x09\xc3\x81\x04\x92\x07\x01\xc2";
         assert_eq!(rmp_serde::to_vec(&update).unwrap(), golden);
         assert_eq!(rmp_serde::from_slice::<Update>(golden).unwrap(), update);

@@ -161,13 +161,7 @@ impl RawRequest {
             return None;
         }
         let mut request = self.clone();
-        for name in [
-            "max_completion_tokens",
-            "min_tokens",
-            "n",
-            "best_of",
-            "background",
-        ] {
+        for name in ["max_completion_tokens", "min_tokens", "n", "best_of"] {
             request.fields.remove(name);
         }
         let mut fields = vec![

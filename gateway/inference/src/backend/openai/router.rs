@@ -38,6 +38,8 @@ pub(super) struct Address {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Event {
     Sent(Address, Prefixes),
+    /// A server on this host has computed the prompt, so a shared cache has it.
+    Computed(u64, Prefixes),
     /// The server failed before it computed these prefixes.
     Withdrawn(u64, Vec<u64>),
     /// The first token came after `ms`, with `bytes` to compute until then.
@@ -266,6 +268,12 @@ impl Router {
         self.apply(event, true);
     }
 
+    pub(super) fn computed(&mut self, request: u64, prompt: &Prefixes) {
+        if let Some(Open { choice, .. }) = self.open.get(&request) {
+            self.apply(Event::Computed(choice.address.host, prompt.clone()), true);
+        }
+    }
+
     /// Takes back what [`Self::begin`] recorded for a request that failed.
     pub(super) fn withdraw(&mut self, request: u64, prompt: &Prefixes) {
         if let Some(Open { choice, .. }) = self.open.get(&request) {
@@ -323,8 +331,8 @@ impl Router {
                     let server = self.servers.entry(address.server).or_default();
                     server.cache.add(prompt, address.host);
                 }
-                self.shared.add(prompt, address.host);
             }
+            Event::Computed(host, prompt) => self.shared.add(prompt, *host),
             Event::Withdrawn(server, digests) => {
                 if let Some(server) = self.servers.get_mut(server) {
                     server.cache.remove(digests);

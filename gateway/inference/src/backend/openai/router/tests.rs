@@ -21,6 +21,7 @@ fn send(router: &mut Router, server: usize, prompt: &Prefixes) -> u64 {
 /// A whole request, of which the server reports this share as cached.
 fn serve(router: &mut Router, server: usize, prompt: &Prefixes, percent: u64) {
     let request = send(router, server, prompt);
+    router.computed(request, prompt);
     router.check(request, prompt.bytes * percent / 100);
     router.end(request);
 }
