@@ -39,6 +39,10 @@ def client_of(node, service="default"):
     return openai.OpenAI(base_url=f"{clientlib.url(node)}/v1", api_key="none", max_retries=0, default_headers=headers)
 
 
+def refused(code):
+    return pytest.raises(openai.APIStatusError, check=lambda error: error.code == code)
+
+
 def document():
     return f"{uuid.uuid4()} " * 200
 
@@ -80,7 +84,7 @@ def test_models_are_learned_from_the_servers(binary, serve):
     with clientlib.start_node(binary, settings(a=a, b=b)) as node:
         assert [model.id for model in client_of(node).models.list()] == ["m", "second"]
         assert {(model, server_of(node, document(), model=model)) for model in ["m", "second"] * 8} == {("m", "a"), ("second", "b")}
-        with pytest.raises(openai.NotFoundError, match="model_not_found"):
+        with refused("model_not_found"):
             route(node, "hello", model="adapter")
         b.models.append("adapter")
         wait_until(lambda: "adapter" in admin(node)["b"]["models"], "the adapter")
@@ -97,7 +101,7 @@ def test_a_server_is_added_drained_and_removed(binary, serve):
         assert {server_of(node, document()) for _ in range(8)} == {name}
         assert admin(node, "DELETE", "a") == "model_server_not_added"
         assert list(admin(node, "DELETE", name)) == ["a"]
-        with pytest.raises(openai.InternalServerError, match="model_unreachable"):
+        with refused("model_unreachable"):
             route(node, "hello")
         admin(node, "PUT", "a", {"draining": False})
         assert server_of(node, "hello") == "a"
@@ -146,7 +150,7 @@ def test_a_stored_response_is_continued_on_its_server_and_only_by_its_service(bi
         with pytest.raises(openai.BadRequestError, match="background"):
             responses.create(model="m", input="hello", background=True)
         for service, name in [("other", first), ("default", "resp_1")]:
-            with pytest.raises(openai.NotFoundError, match="response_not_found"):
+            with refused("response_not_found"):
                 client_of(node, service).responses.retrieve(name)
 
 
