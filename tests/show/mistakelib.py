@@ -7,6 +7,7 @@ import fcntl
 import json
 import pathlib
 import random
+import re
 import shutil
 import subprocess
 import tempfile
@@ -137,7 +138,8 @@ class Site:
         path = self.dice.choice([cache(node) / "entries"] * 4 + [cache(node) / "state", volume(node) / "entry-log"])
         data = bytearray(path.read_bytes())
         # Salvage restores small records exactly, so bulky ones are avoided; damage to those has its own tests.
-        bulky = [range(at - KIB, at + len(value) + KIB) for value in BULKY.values() if (at := data.find(value)) >= 0]
+        # A member's log can have several copies of each.
+        bulky = [range(run.start() - KIB, run.end() + KIB) for run in re.finditer(rb"[\x00-\x07]{100000,}", data)]
         places = self.dice.sample(range(len(data)), min(len(data), 20_000))
         data[next(at for at in places if not any(at in span for span in bulky))] ^= 1 << self.dice.randrange(8)
         path.write_bytes(data)

@@ -141,7 +141,7 @@ async fn damage_means_a_new_member() {
         damaged.damage(&key);
         let error = open(&damaged).err().unwrap();
         assert_eq!(error.code(), "raft_log_corrupt", "{key:?}: {error}");
-        assert!(error.must_rejoin() && error.hint().contains("new learner"));
+        assert!(error.must_rejoin() && error.hint().contains("join again"));
         let lost = disk.after_cut();
         lost.cached.lock().remove(&key);
         assert!(

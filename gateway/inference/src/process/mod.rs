@@ -241,7 +241,7 @@ impl Processor {
     /// 404 if the node runs the model itself.
     pub fn require_servers(&self) -> Result<&Servers, Problem> {
         self.servers().ok_or_else(|| {
-            Problem::not_found("route_unknown", "this route needs model servers")
+            Problem::not_found("model_not_found", "this route needs model servers")
                 .hint("set model.servers")
         })
     }

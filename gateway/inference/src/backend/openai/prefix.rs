@@ -184,7 +184,7 @@ pub(super) mod tests {
 
     /// A prompt with a KiB for each number.
     pub(in super::super) fn prompt(parts: impl IntoIterator<Item = u32>) -> Prefixes {
-        let parts: Vec<_> = parts.into_iter().map(|it| format!("{it:1024}")).collect();
+        let parts: Vec<_> = parts.into_iter().map(|it| format!("{it:<1024}")).collect();
         Prefixes::new(0, parts.iter().map(String::as_str))
     }
 
