@@ -79,3 +79,15 @@ def write_adapter(folder, seed):
     torch.manual_seed(seed)
     name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
     save_file({name.format("A"): torch.randn(8, 128) / 4, name.format("B"): torch.randn(64, 8) / 4}, folder / "adapter_model.safetensors")
+
+
+def write_eagle(llama, folder):
+    """An EAGLE draft that has the first layer of a "llama"."""
+    import torch
+    from safetensors.torch import load_file, save_file
+
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(json.loads((llama / "config.json").read_text()) | {"num_hidden_layers": 1}))
+    tensors = load_file(llama / "model.safetensors").items()
+    layer = {name.removeprefix("model."): tensor for name, tensor in tensors if ".0." in name and "input_layernorm" not in name}
+    save_file(layer | {"fc.weight": torch.eye(128, 256)}, folder / "model.safetensors")

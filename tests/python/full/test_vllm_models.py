@@ -4,6 +4,7 @@ import clientlib
 import pytest
 import vllmlib
 from engine import Engine, generate, prompt, scheduler, write_model
+from small_models import write_eagle
 
 # A block of every family ends one token before this does, so a wrong convolution state shows too.
 PROMPT = prompt(1, 577)
@@ -74,3 +75,41 @@ def test_latent_pages_arrive_with_the_same_bytes(node, tmp_path):
 def test_a_state_model_without_prefix_caching_is_refused_with_the_remedy(node, tmp_path):
     with pytest.raises(ValueError, match="--enable-prefix-caching"):
         Engine(write_model("lfm2", tmp_path), vllmlib.connector(clientlib.url(node)), enable_prefix_caching=False)
+
+
+@pytest.mark.parametrize(("family", "pages"), [("gemma3_text", 48), ("granitemoehybrid", 13)])
+def test_conversations_that_are_preempted_keep_their_tokens(own_node, tmp_path, family, pages):
+    def converse(llm):
+        prompts, cached = [prompt(1, 130) + prompt(seed, 10 * seed) for seed in range(2, 8)], 0
+        for turn in range(3):
+            assert llm.reset_prefix_cache()
+            result = generate(llm, prompts, tokens=70)
+            prompts, cached = [old + new + prompt(turn, 9) for old, new in zip(prompts, result.tokens, strict=True)], min(result.cached)
+        return prompts, cached, next(metric.value for metric in llm.get_metrics() if metric.name == "vllm:num_preemptions")
+
+    model, options = write_model(family, tmp_path), {"max_model_len": 448, "max_num_batched_tokens": 64, "disable_log_stats": False}
+    with Engine(model, **options) as alone:
+        expected, *_ = alone.run(converse)
+    connector = vllmlib.connector(clientlib.url(own_node), lookup_timeout=30)
+    with Engine(model, connector, num_gpu_blocks_override=pages, async_scheduling=True, **options) as engine:
+        texts, cached, preemptions = engine.run(converse)
+    assert texts == expected
+    assert cached >= 192 and preemptions > 0
+
+
+@pytest.mark.parametrize("setup", ["eagle", "pipeline"])
+def test_with_a_draft_model_or_a_pipeline(node, tmp_path, setup):
+    model, options, hit = write_model("gemma3_text" if setup == "pipeline" else "llama", tmp_path / "model"), {}, 576
+    with Engine(model) as alone:
+        expected = alone.generate([PROMPT]).tokens
+        if setup == "eagle":
+            alone.run(lambda _: write_eagle(model, tmp_path / "draft"))
+            options["speculative_config"], hit = {"method": "eagle", "model": str(tmp_path / "draft"), "num_speculative_tokens": 2}, 544
+        else:
+            options["pipeline_parallel_size"] = 2
+    for cached in (0, hit):
+        with Engine(model, vllmlib.connector(clientlib.url(node), lookup_timeout=30), **options) as engine:
+            if setup == "pipeline":  # A later stage allocates its input during the warm-up, which an eager CPU engine skips.
+                engine.run(lambda llm: llm.collective_rpc(lambda worker: worker.model_runner.profile_run()))
+            result = engine.generate([PROMPT])
+            assert (result.tokens, result.cached) == (expected, [cached])
