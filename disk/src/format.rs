@@ -3,6 +3,8 @@
 //! A segment is two files: its payloads back to back, and an index of fixed-size rows. Each row has its own checksum, so a damaged
 //! row costs one block, and a row is erased by overwriting it with zeros. A payload is covered by the checksum in its block header.
 
+use std::ops::Range;
+
 use bytes::{Buf as _, BufMut as _};
 use ultrakv_cache::{BlockHeader, BlockKey, SLOT_COUNT};
 use ultrakv_wire::DomainTag;
@@ -98,8 +100,14 @@ pub(crate) fn unseal(bytes: &[u8], seed: u64) -> Option<&[u8]> {
 
 /// As [`unseal`], for bytes in which one bit has flipped. Every bit is tried, so only short bytes are repaired.
 pub(crate) fn repair(bytes: &[u8], seed: u64) -> Option<Vec<u8>> {
-    let mut bytes = (bytes.len() <= REPAIR_BYTES_MAX).then(|| bytes.to_vec())?;
-    (0..bytes.len() * 8).find_map(|bit| {
+    let is_short = bytes.len() <= REPAIR_BYTES_MAX;
+    is_short.then(|| repair_within(bytes, 0..bytes.len(), seed))?
+}
+
+/// As [`repair`], for a bit in a known range of the bytes.
+pub(crate) fn repair_within(bytes: &[u8], range: Range<usize>, seed: u64) -> Option<Vec<u8>> {
+    let mut bytes = bytes.to_vec();
+    (range.start * 8..range.end * 8).find_map(|bit| {
         *bytes.get_mut(bit / 8)? ^= 1 << (bit % 8);
         let body = unseal(&bytes, seed).map(<[u8]>::to_vec);
         *bytes.get_mut(bit / 8)? ^= 1 << (bit % 8);

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use replay::Damage;
-use replay::replay;
+use replay::{PLAIN_RECORD_BYTES_MAX, locator, replay};
 
 use crate::format::{File, HEADER_BYTES, VERSION, seal, wide};
 use crate::storage::{Folder, Storage};
@@ -57,6 +57,15 @@ impl Journal {
             return Ok(None);
         }
         Ok(Some(Self::new(Arc::new(Folder::open(folder)?))))
+    }
+
+    /// Appends four bytes to a long record, with which a flipped bit in it is repaired. They are read back as part of it.
+    #[must_use]
+    pub fn with_locator(mut record: Vec<u8>) -> Vec<u8> {
+        if record.len() > PLAIN_RECORD_BYTES_MAX {
+            record.extend(locator(&record).to_le_bytes());
+        }
+        record
     }
 
     /// Passes every record that is intact or can be repaired to `accept`, which returns whether it is valid. Changes nothing.

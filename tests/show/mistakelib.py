@@ -137,9 +137,8 @@ class Site:
     def mistake_flipped_bit(self, node):
         path = self.dice.choice([cache(node) / "entries"] * 4 + [cache(node) / "state", volume(node) / "entry-log"])
         data = bytearray(path.read_bytes())
-        # Salvage restores small records exactly, so bulky ones are avoided; damage to those has its own tests.
-        # A member's log can have several copies of each.
-        bulky = [range(run.start() - KIB, run.end() + KIB) for run in re.finditer(rb"[\x00-\x07]{100000,}", data)]
+        # The bulky records fill most of the log, so half of the bits are drawn outside them.
+        bulky = [range(*run.span()) for run in re.finditer(rb"[\x00-\x07]{100000,}", data)] * self.dice.randrange(2)
         places = self.dice.sample(range(len(data)), min(len(data), 20_000))
         data[next(at for at in places if not any(at in span for span in bulky))] ^= 1 << self.dice.randrange(8)
         path.write_bytes(data)

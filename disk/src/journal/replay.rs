@@ -4,11 +4,15 @@ use std::io;
 use std::ops::Range;
 
 use super::MARK_BYTES;
-use crate::format::{File, HEADER_BYTES, Header, index, repair, unseal, wide};
+use crate::format::{File, HEADER_BYTES, Header, index, repair, repair_within, unseal, wide};
 
 /// The length before a record and the checksum after it.
 const FRAME_BYTES: usize = 12;
 const LENGTH_BYTES: usize = size_of::<u32>();
+/// A longer record gets a locator.
+pub(super) const PLAIN_RECORD_BYTES_MAX: usize = 8 << 10;
+const LOCATOR_BYTES: usize = size_of::<u32>();
+const CHUNK_BYTES: usize = 64;
 /// The search for the next record ignores longer ones. Most such lengths are other bytes, and each costs a checksum.
 const SEARCH_RECORD_BYTES_MAX: u32 = 8 << 20;
 
@@ -47,6 +51,24 @@ fn record_at(bytes: &[u8], offset: usize) -> Option<&[u8]> {
     unseal(frame, wide(offset))?.get(LENGTH_BYTES..)
 }
 
+/// The XOR of the numbers, from 1, of the chunks with an odd count of set bits. A flipped bit changes it by its chunk's number.
+pub(super) fn locator(record: &[u8]) -> u32 {
+    let parity = |chunk: &[u8]| chunk.iter().fold(0, |all, byte| all ^ byte).count_ones() % 2;
+    let chunks = record.chunks(CHUNK_BYTES).zip(1_u32..);
+    chunks.fold(0, |all, (chunk, number)| all ^ (number * parity(chunk)))
+}
+
+/// As [`repair`], for a frame whose record ends with a locator. The bit is in the chunk that this names, or after the last one.
+fn repair_located(frame: &[u8], seed: u64) -> Option<Vec<u8>> {
+    let length = frame.len().checked_sub(FRAME_BYTES + LOCATOR_BYTES)?;
+    let end = LENGTH_BYTES + length;
+    let number = locator(frame.get(LENGTH_BYTES..end)?) ^ length_at(frame, end)?;
+    let start = index(number.saturating_sub(1)).saturating_mul(CHUNK_BYTES);
+    let start = LENGTH_BYTES + start.min(length);
+    repair_within(frame, start..end.min(start + CHUNK_BYTES), seed)
+        .or_else(|| repair_within(frame, end..frame.len(), seed))
+}
+
 /// The record at an offset, if one bit of it has flipped.
 fn repaired_at(bytes: &[u8], offset: usize) -> Option<Vec<u8>> {
     let (length, seed) = (length_at(bytes, offset)?, wide(offset));
@@ -56,7 +78,10 @@ fn repaired_at(bytes: &[u8], offset: usize) -> Option<Vec<u8>> {
         unseal(&frame, seed).map(<[u8]>::to_vec)
     };
     let body = (0..u32::BITS).find_map(|bit| with_length(length ^ (1 << bit)));
-    let body = body.or_else(|| repair(frame_at(bytes, offset, length)?, seed))?;
+    let body = body.or_else(|| {
+        let frame = frame_at(bytes, offset, length)?;
+        repair_located(frame, seed).or_else(|| repair(frame, seed))
+    })?;
     body.get(LENGTH_BYTES..).map(<[u8]>::to_vec)
 }
 

@@ -35,6 +35,21 @@ fn read(storage: &Arc<Simulated>) -> (Records, Damage) {
 }
 
 #[test]
+fn a_flipped_bit_in_a_long_record_is_repaired() {
+    let record = (0..=250).cycle().take(100_003).collect();
+    let all = [Journal::with_locator(record), vec![1]];
+    assert_eq!(all[0][100_003..], [37, 7, 0, 0]);
+    // The length, the first chunks, the last ones, the locator and the checksum.
+    let places = (40..48).chain([107, 108, 50_000]).chain(100_010..100_059);
+    for at in places {
+        let storage = written(&all);
+        storage.damage(NAME, |bytes| bytes[at] ^= 1 << (at % 8));
+        let (found, damage) = read(&storage);
+        assert!(found == all && damage.repaired == 1, "{at}: {damage:?}");
+    }
+}
+
+#[test]
 fn a_destroyed_record_costs_no_other() {
     let storage = written(&[vec![1; 8], vec![2; 8], vec![3; 8]]);
     storage.damage(NAME, |bytes| bytes[60..70].fill(0xff));

@@ -104,8 +104,8 @@ impl EntryLog {
     }
 
     pub(crate) fn encode(record: LogRecord) -> Vec<u8> {
-        // It cannot fail; an empty record would be read as damage.
-        rmp_serde::to_vec(&record).unwrap_or_default()
+        // It cannot fail; an empty record would be read as damage. Every version's decoder ignores bytes after the value.
+        Journal::with_locator(rmp_serde::to_vec(&record).unwrap_or_default())
     }
 
     /// What the cluster should know about it.
