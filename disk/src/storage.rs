@@ -1,8 +1,9 @@
 //! File access, behind a trait so that tests can inject faults.
 //!
 //! I/O goes through the page cache: it works on every file system, needs no alignment, and lets free memory serve repeated reads.
-//! A file is opened for each call, so the number of segments is not limited by the number of open files.
+//! Only files with unsynced writes stay open, so the number of segments is not limited by the number of open files.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
@@ -10,12 +11,14 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
 use crate::format::wide;
 
 /// The kernel reads at most its read-ahead window for one call, and this is the default window.
 const READ_AHEAD_STEP_BYTES: u32 = 128 << 10;
+const UNSYNCED_FILES_MAX: usize = 128;
 
 /// A flat folder of files. All methods block.
 #[expect(clippy::missing_errors_doc, reason = "each returns the system's error")]
@@ -50,6 +53,8 @@ pub trait Storage: Debug + Send + Sync {
 pub struct Folder {
     path: PathBuf,
     directory: File,
+    /// The descriptor of each file's first unsynced write. NFS may report a failed write at a close, and then to no later descriptor.
+    unsynced: Mutex<BTreeMap<String, File>>,
     _lock: File,
 }
 
@@ -72,6 +77,7 @@ impl Folder {
         Ok(Self {
             path: path.to_owned(),
             directory: File::open(path)?,
+            unsynced: Mutex::default(),
             _lock: lock,
         })
     }
@@ -132,11 +138,16 @@ impl Storage for Folder {
             // On dirty pages this starts the write-back, so the disk works while the next pieces are copied. It is only a hint.
             let _ = fadvise(&file, offset, NonZeroU64::new(length), Advice::DontNeed);
         }
+        let mut unsynced = self.unsynced.lock();
+        if unsynced.len() < UNSYNCED_FILES_MAX && !unsynced.contains_key(name) {
+            unsynced.insert(name.to_owned(), file);
+        }
         Ok(())
     }
 
     fn sync(&self, name: &str) -> io::Result<()> {
-        let file = File::open(self.path.join(name))?;
+        let written = self.unsynced.lock().remove(name);
+        let file = written.map_or_else(|| File::open(self.path.join(name)), Ok)?;
         file.sync_data()?;
         if name.ends_with(".blocks") {
             // Evicted blocks are cold, and reusing their pages is faster than making the kernel find others. It is only a hint.
@@ -146,6 +157,7 @@ impl Storage for Folder {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
+        self.unsynced.lock().remove(name);
         match fs::remove_file(self.path.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => self.directory.sync_all(),
@@ -153,6 +165,9 @@ impl Storage for Folder {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.unsynced
+            .lock()
+            .retain(|name, _| name != from && name != to);
         fs::rename(self.path.join(from), self.path.join(to))?;
         self.directory.sync_all()
     }
