@@ -149,6 +149,21 @@ def test_an_archive_whose_entries_do_not_fit_changes_nothing(binary, start, own_
     assert Api(small).entry("GET", "present") == (200, b"value")
 
 
+def test_a_restore_counts_entries_with_a_ttl_and_those_of_other_services(binary, start, own_node, tmp_path):
+    for number in range(3):
+        assert Api(own_node).entry("PUT", f"large-{number}?ttl_ms=3600000", bytes(200_000))[0] == 200
+    backup(binary, "create", tmp_path / "large.ukvb", "--service", "default", node=own_node)
+    (tmp_path / "large.ukvb").rename(tmp_path / (name := "ultrakv-2020-01-01T00_00_00.000Z.ukvb"))
+    small = start(cache={"entry_bytes_max": 1 << 20, "devices": 1}, backup={"target": str(tmp_path)}, services={"other": {}})
+    # The second restore replaces what the first one wrote.
+    assert [admin(small, "POST", f"/v1/backups/{name}/restore")[0] for _ in range(2)] == [200, 200]
+    assert Api(small).entry("DELETE", "large-0")[0] < 300
+    for number in range(3):
+        assert Api(small, "other").entry("PUT", f"other-{number}", bytes(200_000))[0] == 200
+    assert "other services keep 60" in admin(small, "POST", f"/v1/backups/{name}/restore")[1]["detail"]
+    assert Api(small).entry("GET", "large-1")[0] == 200
+
+
 def test_doctor_names_a_failing_schedule(start, tmp_path):
     (tmp_path / "file").touch()
     node = start(backup={"enabled": True, "target": str(tmp_path / "file"), "interval": "1s"})

@@ -44,4 +44,25 @@ impl CacheHandle {
         }
         Ok(sums)
     }
+
+    /// The bytes of these domains' `kept` entries on this node.
+    ///
+    /// # Errors
+    /// When a shard did not answer.
+    pub async fn kept_bytes(
+        &self,
+        places: Arc<[DomainPlace]>,
+        deadline: Deadline,
+    ) -> Result<u64, RequestError> {
+        let parts = self.inner.shards.iter().map(|shard| {
+            let places = Arc::clone(&places);
+            async move {
+                let permit = shard.gate.order()?;
+                shard
+                    .ask(&permit, places, deadline, ShardMsg::KeptBytes)
+                    .await
+            }
+        });
+        Ok(try_join_all(parts).await?.into_iter().sum())
+    }
 }

@@ -164,6 +164,9 @@ pub(super) fn step(state: &mut ShardState, message: ShardMsg) -> bool {
             state.settle_budget();
             state.report()
         }),
+        ShardMsg::KeptBytes(ask) => answer(state, ask, |state, places| {
+            places.iter().map(|it| state.shard.kept_bytes_of(it)).sum()
+        }),
         ShardMsg::Uses(ask) => answer(state, ask, |state, places| {
             state.learn_quotas();
             let uses = places.iter().map(|place| state.shard.use_of(place));

@@ -94,6 +94,8 @@ pub(crate) enum ShardMsg {
     Stats(Ask<(), ShardReport>),
     /// What do these domains use?
     Uses(Ask<Arc<[DomainPlace]>, Vec<DomainUse>>),
+    /// The bytes of these domains' `kept` entries.
+    KeptBytes(Ask<Arc<[DomainPlace]>, u64>),
     /// How does a block stand, if it is here?
     Explain(Ask<BlockKey, Option<Standing>>),
     /// What does the policy do, and which blocks, so many at most, would go next?

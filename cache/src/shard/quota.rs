@@ -38,6 +38,11 @@ impl Shard {
         )
     }
 
+    /// The bytes of a domain's `kept` entries.
+    pub fn kept_bytes_of(&self, place: &DomainPlace) -> u64 {
+        self.entries.kept_bytes_owned(&place.owner)
+    }
+
     /// Puts these quotas in the place of all that were.
     pub(super) fn set_quotas(&mut self, quotas: &[(DomainPlace, Quota)]) {
         for (known, _) in self.quotas.all() {

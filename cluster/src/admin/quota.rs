@@ -111,7 +111,7 @@ impl ReconcilerShared {
 
 impl Domains {
     /// Where a domain's blocks and entries are.
-    fn place(&self, sharing: &Sharing) -> Option<DomainPlace> {
+    pub(crate) fn place(&self, sharing: &Sharing) -> Option<DomainPlace> {
         let (arena, tag) = self.held(sharing)?;
         Some(DomainPlace {
             arena,

@@ -123,7 +123,7 @@ pub struct Summary {
     pub missed_blocks: u64,
     /// The size of the archive.
     pub bytes: u64,
-    /// For each domain, its services and the memory that its `kept` entries without a TTL need.
+    /// For each domain, its services and the memory that its `kept` entries need.
     #[serde(skip)]
     pub(super) kept_bytes: Vec<(Vec<String>, u64)>,
 }
@@ -222,9 +222,19 @@ pub struct Verifier {
     domains: Option<usize>,
     is_ended: bool,
     summary: Summary,
+    now_unix_ms: u64,
 }
 
 impl Verifier {
+    /// For a restore at this time, which needs no memory for entries that have expired.
+    #[must_use]
+    pub fn at(now_unix_ms: u64) -> Self {
+        Self {
+            now_unix_ms,
+            ..Self::default()
+        }
+    }
+
     /// Checks the next bytes.
     ///
     /// # Errors
@@ -343,7 +353,7 @@ impl Verifier {
                 self.summary.entries += 1;
                 if let Some((_, bytes)) = self.summary.kept_bytes.get_mut(entry.domain)
                     && entry.is_kept
-                    && entry.expires_unix_ms.is_none()
+                    && entry.expires_unix_ms.is_none_or(|at| at > self.now_unix_ms)
                 {
                     *bytes += count(payload.len()) + ENTRY_OVERHEAD_BYTES;
                 }

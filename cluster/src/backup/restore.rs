@@ -2,6 +2,7 @@
 //!
 //! Writes are routed by this cluster's own layout, so it does not matter how many nodes the archive came from.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use bytes::Bytes;
@@ -187,23 +188,41 @@ impl Reader {
 }
 
 impl ClusterHandle {
-    /// Checks that this node's entry budget holds its share of an archive's `kept` entries, or of one service's.
+    /// Checks that this node's entry budget holds its share of an archive's `kept` entries, or of one service's, beside those
+    /// that the restore leaves.
     ///
     /// # Errors
     /// [`BackupError::Mismatch`] if it does not.
-    pub fn check_fit(&self, archive: &Summary, service: Option<&str>) -> Result<(), BackupError> {
-        let domains = archive.kept_bytes.iter();
-        let domains = domains
+    pub async fn check_fit(
+        &self,
+        archive: &Summary,
+        service: Option<&str>,
+    ) -> Result<(), BackupError> {
+        let restored = archive.kept_bytes.iter();
+        let restored = restored
             .filter(|(names, _)| service.is_none_or(|it| names.iter().any(|name| name == it)));
-        let bytes: u64 = domains.map(|(_, bytes)| bytes).sum();
-        let view = self.inner.directed.consensus.view();
+        let (names, bytes): (Vec<_>, Vec<u64>) = restored.cloned().unzip();
+        let (names, bytes) = (names.concat(), bytes.into_iter().sum::<u64>());
+        let here = &self.inner.directed;
+        let domains = here.domains.load_full();
+        let mut others: BTreeSet<_> = domains.iter().map(|(_, sharing, _)| sharing).collect();
+        for (sharing, _) in names.iter().filter_map(|name| domains.find(name).ok()) {
+            others.remove(sharing);
+        }
+        let places = others
+            .into_iter()
+            .filter_map(|it| domains.place(it))
+            .collect();
+        let others = here.cache.kept_bytes(places, self.step_deadline()).await;
+        let others = others.map_err(|error| BackupError::Unavailable(error.to_string()))?;
+        let view = here.consensus.view();
         let counts = view.slots().counts().get(&self.node_id());
         let slots = counts.map_or(0, |counts| counts.owned + counts.following);
         let needed = bytes.saturating_mul(slots.into()) / u64::from(SLOT_COUNT);
         let budget = self.budget().entry_bytes_max;
-        if needed > budget {
+        if needed.saturating_add(others) > budget {
             return Err(BackupError::Mismatch(format!(
-                "its entries need {needed} bytes on this node, and cache.entry_bytes_max is {budget}"
+                "its entries need {needed} bytes on this node, other services keep {others}, and cache.entry_bytes_max is {budget}"
             )));
         }
         Ok(())

@@ -13,7 +13,9 @@ use ultrakv_config::Settings;
 use utoipa::ToSchema;
 
 use super::store::{copy, file_chunks};
-use super::{Archive, BackupError, Chunks, Location, Restored, Retention, Summary, verify};
+use super::{
+    Archive, BackupError, Chunks, Location, Restored, Retention, Summary, Verifier, verify,
+};
 
 /// The progress of the running operation.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
@@ -176,8 +178,9 @@ impl Backups {
         let running = self.begin()?;
         let mut spool = File::from_std(tempfile::tempfile_in(self.spool_folder())?);
         let mut chunks = running.meter("verifying", bytes, chunks);
-        let summary = copy(&mut chunks, &mut spool).await?;
-        self.cluster.check_fit(&summary, service.as_deref())?;
+        let verifier = Verifier::at(self.cluster.clock().unix().0);
+        let summary = copy(&mut chunks, &mut spool, verifier).await?;
+        self.cluster.check_fit(&summary, service.as_deref()).await?;
         spool.rewind().await?;
         let chunks = running.meter("restoring", summary.bytes, file_chunks(spool));
         let cluster = self.cluster.clone();

@@ -292,7 +292,7 @@ async fn write_file(path: &Path, chunks: &mut Chunks) -> Result<Summary, BackupE
         .map_err(|error| io::Error::from(error.kind()))?
         .into_parts();
     let mut file = File::from_std(file);
-    let summary = copy(chunks, &mut file).await?;
+    let summary = copy(chunks, &mut file, Verifier::default()).await?;
     file.sync_all().await?;
     partial.persist(path).map_err(|error| error.error)?;
     File::open(folder).await?.sync_all().await?;
@@ -300,8 +300,11 @@ async fn write_file(path: &Path, chunks: &mut Chunks) -> Result<Summary, BackupE
 }
 
 /// Verifies an archive while it copies it to a file.
-pub(super) async fn copy(chunks: &mut Chunks, file: &mut File) -> Result<Summary, BackupError> {
-    let mut verifier = Verifier::default();
+pub(super) async fn copy(
+    chunks: &mut Chunks,
+    file: &mut File,
+    mut verifier: Verifier,
+) -> Result<Summary, BackupError> {
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         verifier.update(&chunk)?;
