@@ -149,6 +149,8 @@ def test_a_stored_response_is_continued_on_its_server_and_only_by_its_service(bi
         assert responses.retrieve(first).id == first and "request_id" not in sent[0]
         with pytest.raises(openai.BadRequestError, match="background"):
             responses.create(model="m", input="hello", background=True)
+        with pytest.raises(openai.BadRequestError, match="streamed again"):
+            responses.retrieve(first, stream=True)
         for service, name in [("other", first), ("default", "resp_1")]:
             with refused("response_not_found"):
                 client_of(node, service).responses.retrieve(name)

@@ -4,7 +4,7 @@
 //! the server and the id, so every node finds the server, and no other service can use the response.
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::{Path, RawQuery, State};
 use axum::http::HeaderMap;
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
@@ -129,7 +129,12 @@ async fn retrieve(
     caller: Caller,
     AnswerBy(deadline): AnswerBy,
     Path(id): Path<String>,
+    RawQuery(query): RawQuery,
 ) -> Result<Response, Problem> {
+    if query.is_some_and(|query| query.split('&').any(|it| it == "stream=true")) {
+        let detail = "only background responses can be streamed again, and those are refused";
+        return Err(Problem::bad_request("field_invalid", detail).param("stream"));
+    }
     let ids = Ids::new(&processor, &caller)?;
     let (server, id) = ids.open(&processor, &id)?;
     let route = format!("responses/{id}");
