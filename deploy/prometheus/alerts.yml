@@ -84,6 +84,22 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: Evicted blocks do not reach a node's disk.}
+      - alert: RequestsFailing
+        expr: sum(rate(ultrakv_http_requests_total{status=~"503|507", route!~"/readyz|/healthz?|.*/health"}[5m])) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "Writes are refused or entries are unavailable; `ultrakv doctor` says why."}
+      - alert: GpuFailing
+        expr: >-
+          ultrakv_gpu_ready == 0 or increase(ultrakv_gpu_out_of_memory_total[30m]) > 0
+          or increase(ultrakv_gpu_damaged_blocks_total[30m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "A GPU is lost, is out of memory or returned damaged blocks."}
+      - alert: UpstreamDown
+        expr: ultrakv_outbound_circuit_open == 1 or ultrakv_database_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "A model server, another target or the database cannot be used."}
       - alert: CertificateExpiring
         expr: ultrakv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}

@@ -11,7 +11,7 @@ mod usage;
 use std::time::Duration;
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -76,12 +76,13 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Starts the task, if a database is configured. A URL that cannot be used is only logged.
+    /// Starts the task, if a database is configured. A URL that cannot be used is only reported. `error` holds the present one.
     pub(crate) fn start(
         settings: &Settings,
         audit: Option<mpsc::Receiver<String>>,
         services: &Services,
         clock: &Clock,
+        error: watch::Sender<Option<String>>,
     ) -> Option<Self> {
         let (url, audit) = settings.database.url.as_ref().zip(audit)?;
         describe_gauge!(UP, "1 if the last attempt to use the database succeeded.");
@@ -92,7 +93,8 @@ impl Database {
         gauge!(UP).set(0.0);
         lose("audit", 0);
         lose("usage", 0);
-        let target = Target::parse(url.expose()).inspect_err(report).ok()?;
+        let target = Target::parse(url.expose());
+        let target = target.inspect_err(|it| report(it, &error)).ok()?;
         let writer = Writer {
             target,
             source: Source {
@@ -107,6 +109,7 @@ impl Database {
             audit,
             batch: Vec::new(),
             numbered: 0,
+            error,
         };
         let stop = CancellationToken::new();
         let task = tokio::spawn(writer.run(stop.clone()));
@@ -128,7 +131,8 @@ pub(crate) fn subscribe(settings: &Settings, audit: &mut Audit) -> Option<mpsc::
     url.map(|_| audit.copy_for_database(WAITING_MAX))
 }
 
-fn report(error: &DatabaseError) {
+fn report(error: &DatabaseError, present: &watch::Sender<Option<String>>) {
+    present.send_replace(Some(error.to_string()));
     tracing::error!(%error, code = error.code(), "cannot write to the database");
 }
 
@@ -149,6 +153,7 @@ struct Writer {
     batch: Vec<String>,
     /// Audit records before those of `batch`.
     numbered: i64,
+    error: watch::Sender<Option<String>>,
 }
 
 impl Writer {
@@ -175,8 +180,11 @@ impl Writer {
             let outcome = Some(written.as_ref().map_err(ToString::to_string).copied());
             if outcome != last {
                 match &written {
-                    Ok(()) => tracing::info!("usage and audit records go to the database"),
-                    Err(error) => report(error),
+                    Ok(()) => {
+                        self.error.send_replace(None);
+                        tracing::info!("usage and audit records go to the database");
+                    }
+                    Err(error) => report(error, &self.error),
                 }
                 last = outcome;
             }

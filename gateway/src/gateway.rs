@@ -407,11 +407,13 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         catalogue,
         stats: stats.clone(),
     };
-    let database = Database::start(&settings, records, processor.services(), &clock);
+    let (error, database_error) = tokio::sync::watch::channel(None);
+    let database = Database::start(&settings, records, processor.services(), &clock, error);
     let backups = Backups::new(cluster.clone(), Arc::clone(&settings));
     schedule::start(backups.clone(), draining.clone());
     let app = AppState {
         backups,
+        database_error,
         processor,
         tasks: tasks.clone(),
         cluster,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::FromRef;
 use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::sync::watch;
 use ultrakv_actors::clock::Clock;
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::{Settings, Warning};
@@ -42,6 +43,7 @@ pub struct AppState {
     pub(crate) access: Access,
     pub(crate) certificates: Certificates,
     pub(crate) backups: Backups,
+    pub(crate) database_error: watch::Receiver<Option<String>>,
     pub(crate) desk: Desk,
     pub(crate) stats: StatsSources,
 }

@@ -26,6 +26,7 @@ HEALTHY = {
     "ultrakv_uptime_seconds": f"0+60x{N}",
     'ultrakv_scheduled_backups_total{outcome="done"}': f"0x360 1x{N}",
     "ultrakv_ready": f"1x{N}",
+    'ultrakv_http_requests_total{status="503",route="/readyz"}': f"0+60x{N}",
     "ultrakv_raft_is_leader": f"1x{N}",
     "ultrakv_disk_ready": f"1x{N}",
     "ultrakv_entry_log_ready": f"1x{N}",
@@ -51,6 +52,12 @@ SYMPTOMS = [
     ("DiskErrors", 10, "ultrakv_disk_damaged_blocks_total", "0x5 1x25"),
     ("DiskErrors", 10, "ultrakv_entry_log_errors_total", "1x30"),
     ("DiskTooSlow", 20, "ultrakv_disk_dropped_blocks_total", "0+9x30"),
+    ("RequestsFailing", 10, 'ultrakv_http_requests_total{status="507",route="/v1/kv/entries/{name}"}', "0+12x30"),
+    ("GpuFailing", 1, "ultrakv_gpu_ready", "0x30"),
+    ("GpuFailing", 10, "ultrakv_gpu_out_of_memory_total", "0x5 1x25"),
+    ("GpuFailing", 10, "ultrakv_gpu_damaged_blocks_total", "0x5 1x25"),
+    ("UpstreamDown", 6, "ultrakv_outbound_circuit_open", "1x30"),
+    ("UpstreamDown", 6, "ultrakv_database_up", "0x30"),
     ("CertificateExpiring", 1, "ultrakv_certificate_expiry_timestamp_seconds", f"{29 * 86400}x30"),
 ]
 

@@ -9,7 +9,7 @@ use crate::exit::{Failure, Status};
 use crate::output;
 
 /// The checks, in the order in which they are printed.
-const CHECKS: [&str; 8] = [
+const CHECKS: [&str; 9] = [
     "caching",
     "memory",
     "hits",
@@ -18,6 +18,7 @@ const CHECKS: [&str; 8] = [
     "certificates",
     "round_trips",
     "disk",
+    "upstreams",
 ];
 
 pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {

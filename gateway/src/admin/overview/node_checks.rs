@@ -1,8 +1,9 @@
-//! The checks that a node runs on itself: settings, memory, GPUs, certificates, round trips and disk.
+//! The checks that a node runs on itself: settings, memory, GPUs, certificates, round trips, disk and upstream servers.
 
 use bytesize::ByteSize;
 use ultrakv_actors::GpuReport;
 use ultrakv_config::Warning;
+use ultrakv_gateway_core::outbound::Circuit;
 use ultrakv_gateway_inference::stats::{Figures, ratio};
 
 use crate::overview::Finding;
@@ -37,6 +38,7 @@ pub(super) fn findings(state: &AppState, figures: &Figures, gpus: &GpuReport) ->
         ));
     }
     disk(&mut found, state, figures);
+    upstreams(&mut found, state);
     if let Some(check) = figures.checks.iter().find(|it| it.name == "entries") {
         let (detail, advice) = (
             check.detail.clone(),
@@ -59,6 +61,30 @@ pub(super) fn findings(state: &AppState, figures: &Figures, gpus: &GpuReport) ->
         ));
     }
     found
+}
+
+fn upstreams(found: &mut Vec<Finding>, state: &AppState) {
+    let mut add = |code, detail, advice| {
+        found.push(Finding::problem("upstreams", code, detail, advice));
+    };
+    let targets = state.outbound.reports().into_iter();
+    for target in targets.filter(|it| it.circuit != Circuit::Closed) {
+        let cause = target.last_error.unwrap_or("no server responds");
+        let detail = format!("calls to the target {} fail: {cause}", target.name);
+        add(
+            "target_down",
+            detail,
+            "check that server, and its entry in outbound.targets",
+        );
+    }
+    if let Some(error) = &*state.database_error.borrow() {
+        let detail = format!("usage and audit records are not written: {error}");
+        add(
+            "database_failing",
+            detail,
+            "check the server and database.url",
+        );
+    }
 }
 
 fn of_warning(check: &str, code: &str, warning: &Warning) -> Finding {
@@ -215,6 +241,13 @@ fn disk(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
             disk.write_errors, disk.damaged
         );
         found.push(Finding::problem("disk", "disk_errors", detail, advice));
+    }
+    if let Some(disk) = &figures.disk
+        && disk.dropped >= REFUSALS_MIN.max((disk.blocks + disk.evicted) / 10)
+    {
+        let detail = format!("{} evicted blocks did not reach the disk", disk.dropped);
+        let advice = "use a faster device for persistence.path, or raise cache.bytes_max";
+        found.push(Finding::problem("disk", "disk_too_slow", detail, advice));
     }
     let settings = &state.settings;
     for (key, folder) in [
