@@ -13,7 +13,7 @@ const LENGTH_BYTES: usize = size_of::<u32>();
 pub(super) const PLAIN_RECORD_BYTES_MAX: usize = 8 << 10;
 const LOCATOR_BYTES: usize = size_of::<u32>();
 const CHUNK_BYTES: usize = 64;
-/// The search for the next record ignores longer ones. Most such lengths are other bytes, and each costs a checksum.
+/// Repairs and the search for the next record ignore longer ones. Most such lengths are other bytes, and each costs a checksum.
 const SEARCH_RECORD_BYTES_MAX: u32 = 8 << 20;
 
 /// What is wrong with the synced part of an entry log.
@@ -80,7 +80,8 @@ fn repaired_at(bytes: &[u8], offset: usize) -> Option<Vec<u8>> {
     let body = (0..u32::BITS).find_map(|bit| with_length(length ^ (1 << bit)));
     let body = body.or_else(|| {
         let frame = frame_at(bytes, offset, length)?;
-        repair_located(frame, seed).or_else(|| repair(frame, seed))
+        let located = (length <= SEARCH_RECORD_BYTES_MAX).then(|| repair_located(frame, seed));
+        located.flatten().or_else(|| repair(frame, seed))
     })?;
     body.get(LENGTH_BYTES..).map(<[u8]>::to_vec)
 }
