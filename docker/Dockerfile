@@ -9,13 +9,14 @@
 ARG BASE_IMAGE=debian:bookworm-slim
 ARG RUST_IMAGE=rust:1.95-bookworm
 
-# The common base: an unprivileged user without a shell, its data directory, and a mount point for a certificate volume
-# that this user can write to.
+# The common base: an unprivileged user without a shell, its data directory, and mount points for a certificate volume
+# and a socket volume that this user can write to.
 FROM ${BASE_IMAGE} AS runtime
 # The user id is fixed, so that files on the host (tokens, certificates) can be assigned to it.
 RUN groupadd --system --gid 10001 ultrakv \
  && useradd --system --uid 10001 --gid 10001 --home-dir /var/lib/ultrakv --shell /usr/sbin/nologin ultrakv \
- && install -d -o 10001 -g 10001 -m 0700 /var/lib/ultrakv /certs
+ && install -d -o 10001 -g 10001 -m 0700 /var/lib/ultrakv /certs \
+ && install -d -o 10001 -g 10001 -m 0755 /run/ultrakv
 LABEL org.opencontainers.image.title="UltraKV" \
       org.opencontainers.image.description="A distributed KV cache for transformer inference" \
       org.opencontainers.image.licenses="Apache-2.0 OR MIT"

@@ -39,7 +39,10 @@ storage:
   className: ""
 
 gpu:
-  # NVIDIA GPUs for each node.
+  # Run one node on each machine, which sees all its GPUs, reserves none, and serves its engines by shared memory and CUDA IPC.
+  # Set `replicas` to the number of machines that `nodeSelector` selects.
+  shared: false
+  # NVIDIA GPUs to reserve for each node, which engines then cannot use.
   count: 0
   runtimeClassName: ""
 

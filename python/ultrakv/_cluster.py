@@ -6,12 +6,15 @@ import contextlib
 import functools
 import ipaddress
 import logging
+import os
 import socket
 import ssl
+import stat
 import struct
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from time import monotonic
 from typing import TypeVar
 from urllib.parse import urlsplit
@@ -40,6 +43,16 @@ def _is_this_machine(host: str) -> bool:
             sock.bind(address)
             return True
     return False
+
+
+def _listening_user(sock: socket.socket) -> int:
+    return int(struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1])
+
+
+def _is_trusted(sock: socket.socket, path: str) -> bool:
+    """Whether a socket that a node at another address names can get the token: not if any user could have put it there."""
+    folders = [*Path(path).parents, *Path(path).resolve().parents]
+    return _listening_user(sock) in (0, os.geteuid()) or not any(folder.stat().st_mode & stat.S_IWOTH for folder in folders)
 
 
 @functools.lru_cache(1024)
@@ -97,6 +110,8 @@ class Cluster:
         self._seeds = [Node(*seed) for seed in seeds]
         self._peers: dict[str, Node] = {}
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+        # The member that answered on a socket that another has named: each machine's node can have the same path.
+        self._neighbour: str | None = None
         self._hello = hello
         self._tls = tls
         self._transport = transport
@@ -106,6 +121,9 @@ class Cluster:
 
     def _nodes(self) -> list[Node]:
         return [*self._seeds, *self._peers.copy().values()]
+
+    def _may_be_local(self, node: Node) -> bool:
+        return (node.id is not None and node.id == self._neighbour) or _is_this_machine(node.address[0])
 
     @property
     def is_single_node(self) -> bool:
@@ -134,7 +152,7 @@ class Cluster:
             self.run(None, lambda _: None, deadline)
         for node in self._nodes():
             if node.is_local is None and self._is_up(node):
-                if _is_this_machine(node.address[0]):
+                if self._may_be_local(node):
                     self.run_on(node, lambda _: None, deadline)
                 else:
                     node.is_local = False
@@ -187,8 +205,9 @@ class Cluster:
         """A connection to the same node on its Unix socket, if it is on this machine."""
         with contextlib.suppress(UltraKVError, *FAILURES):
             host = tcp.stream.socket.getpeername()[0]
-            is_own = host == tcp.stream.socket.getsockname()[0]
-            if not tcp.local or not (is_own or ipaddress.ip_address(host).is_loopback):
+            is_own = host == tcp.stream.socket.getsockname()[0] or ipaddress.ip_address(host).is_loopback
+            # A path can be on a volume that containers share.
+            if not tcp.local or not (is_own or tcp.local.startswith("/")):
                 return None
             path = "\0" + tcp.local[1:] if tcp.local.startswith("@") else tcp.local
             sock = socket.socket(socket.AF_UNIX)
@@ -196,6 +215,8 @@ class Cluster:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)
                 sock.settimeout(max(deadline - monotonic(), 1e-3))
                 sock.connect(path)
+                if not is_own and not _is_trusted(sock, path):
+                    raise PermissionError(path)
             except OSError:
                 sock.close()
                 raise
@@ -203,6 +224,10 @@ class Cluster:
             if local.node == tcp.node:
                 return local
             local.close()
+            if self._neighbour != local.node:
+                self._neighbour = local.node
+                if peer := self._peers.get(local.node):
+                    peer.is_local = peer.is_local or None
         return None
 
     def _connect(self, node: Node, deadline: float) -> Connection:
@@ -239,7 +264,7 @@ class Cluster:
         # Each connection may reveal more nodes.
         while node := next((node for node in self._nodes() if node not in tried), None):
             tried.append(node)
-            if not (node.is_seed or _is_this_machine(node.address[0])) or not self._is_up(node):
+            if not (node.is_seed or self._may_be_local(node)) or not self._is_up(node):
                 continue
             try:
                 connection = self._connect(node, deadline)

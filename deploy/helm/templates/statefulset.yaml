@@ -1,5 +1,8 @@
 {{- $name := include "ultrakv.name" . }}
 {{- $resources := deepCopy .Values.resources }}
+{{- if and .Values.gpu.shared .Values.gpu.count }}
+{{- fail "gpu.shared reserves no GPUs, so gpu.count must be 0" }}
+{{- end }}
 {{- if .Values.gpu.count }}
 {{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" .Values.gpu.count)) }}
 {{- end }}
@@ -31,6 +34,17 @@ spec:
       tolerations: {{ toJson .Values.tolerations }}
       {{- with .Values.gpu.runtimeClassName }}
       runtimeClassName: {{ . }}
+      {{- end }}
+      {{- if .Values.gpu.shared }}
+      # CUDA IPC needs the engines' IPC and PID namespaces. A machine has one socket, and so one node.
+      hostIPC: true
+      hostPID: true
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "ultrakv.labels" . | nindent 18 }}
       {{- end }}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -64,6 +78,18 @@ spec:
             - {name: ca, mountPath: /etc/ultrakv/ca, readOnly: true}
             - {name: ca-copy, mountPath: /run/ultrakv/ca}
             - {name: node, mountPath: /run/ultrakv/node}
+        {{- if .Values.gpu.shared }}
+        # The kubelet creates a host folder for root alone, so this opens a folder in it to the node's group.
+        - name: socket
+          image: {{ include "ultrakv.image" . | quote }}
+          {{- include "ultrakv.securityContext" . | nindent 10 }}
+            runAsNonRoot: false
+            runAsUser: 0
+          command: [mkdir, -p, -m, "775", /run/ultrakv/host/sockets]
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: host, mountPath: /run/ultrakv/host}
+        {{- end }}
       containers:
         - name: ultrakv
           image: {{ include "ultrakv.image" . | quote }}
@@ -94,11 +120,18 @@ spec:
             {{- if .Values.gpu.count }}
             - --set=cache.use_cuda=true
             {{- end }}
+            {{- if .Values.gpu.shared }}
+            - --set=binary.socket=/run/ultrakv/host/sockets/{{ .Release.Namespace }}.{{ $name }}
+            {{- end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             # For `kubectl exec POD -- ultrakv ...`.
             - {name: ULTRAKV_TOKEN_FILE, value: /etc/ultrakv/tokens/tokens}
+            {{- if .Values.gpu.shared }}
+            - {name: NVIDIA_VISIBLE_DEVICES, value: all}
+            - {name: NVIDIA_DRIVER_CAPABILITIES, value: "compute,utility"}
+            {{- end }}
             {{- range .Values.env }}
             - {{ toJson . }}
             {{- end }}
@@ -118,7 +151,13 @@ spec:
             - {name: tokens, mountPath: /etc/ultrakv/tokens, readOnly: true}
             - {name: node, mountPath: /run/ultrakv/node}
             - {name: data, mountPath: /var/lib/ultrakv}
+            {{- if .Values.gpu.shared }}
+            - {name: host, mountPath: /run/ultrakv/host}
+            {{- end }}
       volumes:
+        {{- if .Values.gpu.shared }}
+        - {name: host, hostPath: {path: /run/ultrakv, type: DirectoryOrCreate}}
+        {{- end }}
         - {name: settings, configMap: {name: {{ $name }}}}
         - {name: tokens, secret: {secretName: {{ .Values.secrets.tokens }}, defaultMode: 0440}}
         - {name: ca, secret: {secretName: {{ .Values.secrets.ca }}, defaultMode: 0440}}

@@ -118,7 +118,7 @@ class Pods:
         return clientlib.wait_until(members, "the slots to settle", 600)
 
 
-@pytest.mark.parametrize("values", [[], EVERYTHING])
+@pytest.mark.parametrize("values", [[], EVERYTHING, ["gpu.shared=true"]])
 def test_lint(values):
     helm("lint", "--strict", values=values)
 
@@ -135,6 +135,21 @@ def test_the_objects_refer_to_each_other():
     assert monitor["endpoints"][0]["port"] in [port["name"] for port in peers["spec"]["ports"]]
     assert container["resources"]["limits"] == {"memory": "2Gi", "nvidia.com/gpu": 1}
     assert not [mount for mount in container["volumeMounts"] if mount["name"].startswith("ca")]
+
+
+def test_nodes_beside_engines_reserve_no_gpu_and_share_the_examples_folder():
+    node = render("gpu.shared=true")["StatefulSet", "kv"]["spec"]["template"]["spec"]
+    engine = next(yaml.safe_load_all((CHART.parent / "vllm.yaml").read_text()))["spec"]["template"]["spec"]
+
+    def shared_folder(pod):
+        (volume,) = [volume for volume in pod["volumes"] if "hostPath" in volume]
+        (mount,) = [mount for mount in pod["containers"][0]["volumeMounts"] if mount["name"] == volume["name"]]
+        return volume["hostPath"]["path"], mount["mountPath"], pod["hostIPC"]
+
+    (container,) = node["containers"]
+    assert shared_folder(node) == shared_folder(engine) and container["resources"]["limits"] == {"memory": "2Gi"}
+    assert f"--set=binary.socket={node['initContainers'][1]['command'][-1]}/ns.kv" in container["args"]
+    assert node["initContainers"][1]["securityContext"]["runAsUser"] == 0
 
 
 @pytest.mark.parametrize(("value", "image"), [("image.tag=2", "ultrakv:2"), ("image=registry/kv:3", "registry/kv:3")])

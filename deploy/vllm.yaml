@@ -1,0 +1,58 @@
+# vLLM beside the Helm release `ultrakv` with gpu.shared=true; see docs/deployment.md, "Beside engines on GPUs".
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: vllm
+spec:
+  replicas: 3
+  selector:
+    matchLabels: {app: vllm}
+  template:
+    metadata:
+      labels: {app: vllm}
+    spec:
+      runtimeClassName: nvidia
+      hostIPC: true
+      hostPID: true
+      # Otherwise the service `vllm` sets VLLM_PORT, which vLLM misreads.
+      enableServiceLinks: false
+      affinity:
+        podAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: ultrakv, app.kubernetes.io/instance: ultrakv}
+      containers:
+        - name: vllm
+          # vLLM's image, with UltraKV's Python package installed.
+          image: REGISTRY/vllm-ultrakv:TAG
+          args:
+            - Qwen/Qwen3-8B
+            - --enable-prompt-tokens-details
+            # Any node names the socket, and the node behind it is this machine's.
+            - --kv-transfer-config
+            - >-
+              {"kv_connector": "UltraKVConnector", "kv_connector_module_path": "ultrakv.vllm", "kv_role": "kv_both",
+              "kv_connector_extra_config": {"url": "http://ultrakv:7800", "token_file": "/etc/ultrakv/token"}}
+          ports:
+            - {name: http, containerPort: 8000}
+          readinessProbe: {httpGet: {path: /health, port: http}}
+          resources:
+            limits: {nvidia.com/gpu: 1}
+          volumeMounts:
+            - {name: ultrakv, mountPath: /run/ultrakv/host, readOnly: true}
+            - {name: token, mountPath: /etc/ultrakv, readOnly: true}
+      volumes:
+        - {name: token, secret: {secretName: vllm-ultrakv}}
+        - {name: ultrakv, hostPath: {path: /run/ultrakv, type: Directory}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: vllm
+spec:
+  # A gateway routes to each address; see docs/routing.md.
+  clusterIP: None
+  selector: {app: vllm}
+  ports:
+    - {name: http, port: 8000}
