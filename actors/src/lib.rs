@@ -50,7 +50,8 @@ pub use error::RequestError;
 pub use gpu::{GpuProblem, GpuReport, GpuShardReport, Gpus};
 pub use guest::{GuestFactory, GuestMessage, GuestPermit, GuestPort, GuestWorld, ShardGuest};
 pub use handle::{
-    Admission, BlockPut, BlockWriter, BudgetError, CacheHandle, NEXT_MAX, PutError, Stored,
+    Admission, BlockPut, BlockWriter, BudgetError, CacheHandle, LentPages, NEXT_MAX, PutError,
+    Stored,
 };
 pub use node::{Node, StartError, StopReason};
 pub use patience::{OutOfPatience, Patience, Wait};

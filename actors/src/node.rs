@@ -351,7 +351,7 @@ fn tier_actors(disk: Option<Disk>, gpus: &GpuTier) -> Vec<ChildSpec> {
         })
     });
     let gpus = gpus.shards.iter().cloned().map(|shard| {
-        let name = format!("gpu-{}", shard.gpu.info().ordinal);
+        let name = format!("gpu-{}", shard.info().ordinal);
         ChildSpec::actor(name, "GpuActor", move |boot_id| {
             (GpuActor(Arc::clone(&shard)), boot_id)
         })

@@ -1,49 +1,52 @@
-//! Encodes and decodes `int8` and `fp8` blocks on the GPU, so that only the encoded bytes cross the bus.
-
-use std::ops::Range;
+//! Decodes `int8` and `fp8` blocks on the GPU, so that only the encoded bytes cross the bus.
 
 use bytes::Bytes;
-use ultrakv_cache::codec::Codec;
-use ultrakv_cache::codec::offload::{Tile, TileMap};
+use ultrakv_cache::codec::offload::TileMap;
+use ultrakv_cache::codec::{Codec, Encoder, RawBlock};
 use ultrakv_cache::layout::BlockLayout;
 
 use crate::driver::{narrow, wide};
-use crate::memory::Piece;
+use crate::host::Span;
 use crate::step::{Remaining, STEP_BYTES, Step, Tiles};
 use crate::worker::Track;
 use crate::{Gpu, GpuError, Place, TRANSFER_BYTES_MAX};
 
-/// The size of the kernels' `Row`: offset, scheme and error bound.
-const ROW_BYTES: usize = 12;
-
-/// The tiles of one step.
-struct Batch {
-    tiles: Tiles,
-    /// Their bytes in the payload.
-    encoded: Range<usize>,
-    plain: Vec<Piece>,
-}
-
 impl Gpu {
+    /// Whether [`Gpu::decode`] supports a payload.
+    pub fn decodes(payload: &[u8]) -> bool {
+        supported(payload).is_ok()
+    }
+
     /// Uploads a stored payload, frame included, and decodes it into `to`. The result is bit-equal to that of `Decoder::decode`, which
     /// does not verify checksums either.
     ///
     /// # Errors
     /// [`GpuError::Unsupported`] for other codecs than `int8` and `fp8`, `int8` with fewer than 48 coded tokens, tiles that were kept
-    /// exactly or exceed 2 MiB, and malformed payloads. [`GpuError::Range`] if `to` does not have the decoded length.
+    /// exactly or exceed [`STEP_BYTES`], and malformed payloads. [`GpuError::Range`] if `to` does not have the decoded length.
     /// [`GpuError::TooLarge`], [`GpuError::OtherGpu`] or [`GpuError::Lost`].
     pub async fn decode(&self, payload: Bytes, to: Place) -> Result<(), GpuError> {
-        let map = TileMap::of_payload(&payload).ok_or(GpuError::Unsupported)?;
-        let step =
-            |batch: Batch| Step::Decode(batch.tiles, payload.slice(batch.encoded), batch.plain);
-        let steps = batches(&map, &to)?.into_iter().map(step).collect();
-        self.transfer(Track::Up, steps, vec![to], 0).await.map(drop)
+        self.decode_all(vec![(payload, to)]).await
     }
 
-    /// Encodes the exact block in `from` and downloads the payload, which is bit-equal to that of `Encoder::encode`.
+    /// As [`Gpu::decode`], for several blocks. Those of one shape share launches.
     ///
     /// # Errors
-    /// As [`Gpu::decode`]. Numbers that the codec would keep exactly, such as NaN, are [`GpuError::Unsupported`].
+    /// As [`Gpu::decode`]. Nothing is written unless all blocks are supported.
+    pub async fn decode_all(&self, blocks: Vec<(Bytes, Place)>) -> Result<(), GpuError> {
+        let mut batches = Vec::new();
+        for (payload, to) in &blocks {
+            add_tiles(&mut batches, payload, to)?;
+        }
+        let (payloads, places): (Vec<_>, _) = blocks.into_iter().unzip();
+        let steps = batches.into_iter().map(Step::Decode).collect();
+        let decoded = self.transfer(Track::Up, steps, places, payloads);
+        decoded.await.map(drop)
+    }
+
+    /// Downloads the exact block in `from`, and encodes it on the calling thread.
+    ///
+    /// # Errors
+    /// As [`Gpu::decode`] for the result. Numbers that the codec keeps exactly, such as NaN, are [`GpuError::Unsupported`].
     pub async fn encode(
         &self,
         from: Place,
@@ -53,73 +56,60 @@ impl Gpu {
         exact_tokens: u16,
     ) -> Result<Bytes, GpuError> {
         let map = TileMap::new(codec, layout, tokens, exact_tokens).ok_or(GpuError::Unsupported)?;
-        let (mut steps, mut lengths) = (Vec::new(), Vec::new());
-        for batch in batches(&map, &from)? {
-            lengths.push((batch.tiles.rows.len(), batch.tiles.packed_bytes));
-            steps.push(Step::Encode(batch.tiles, batch.plain));
-        }
-        let bytes = lengths.iter().map(|(_, packed)| packed).sum();
-        let output = self.transfer(Track::Down, steps, vec![from], bytes).await?;
-
-        let mut payload = Vec::with_capacity(map.payload_bytes());
-        payload.resize(map.frame().head_bytes(), 0);
-        let (mut rest, mut error_max) = (output.as_slice(), 0.0_f32);
-        for (rows, packed) in lengths {
-            let table = rest.split_off(..rows).ok_or(GpuError::Range)?;
-            for [.., a, b, c, d] in table.as_chunks::<ROW_BYTES>().0 {
-                let error = f32::from_le_bytes([*a, *b, *c, *d]);
-                if error < 0.0 {
-                    return Err(GpuError::Unsupported);
-                }
-                error_max = error_max.max(error);
-            }
-            payload.extend_from_slice(rest.split_off(..packed - rows).ok_or(GpuError::Range)?);
-        }
-        map.seal(&mut payload, error_max);
-        Ok(payload.into())
+        check_length(&map, &from)?;
+        let (plain, mut payload) = (self.download(from).await?, Vec::new());
+        let block = RawBlock {
+            exact_tokens,
+            ..RawBlock::new(layout, tokens, &plain)
+        };
+        let encoded = Encoder::default().encode(codec, &block, &mut payload);
+        encoded.map_err(|_| GpuError::Unsupported)?;
+        supported(&payload).map(|_| payload.into())
     }
 }
 
-fn batches(map: &TileMap, place: &Place) -> Result<Vec<Batch>, GpuError> {
-    let frame = map.frame();
-    if place.len() != frame.plain_bytes {
-        return Err(GpuError::Range);
+fn supported(payload: &[u8]) -> Result<TileMap, GpuError> {
+    let map = TileMap::of_payload(payload);
+    map.filter(|map| map.plain_tile_bytes() <= narrow(STEP_BYTES))
+        .ok_or(GpuError::Unsupported)
+}
+
+fn check_length(map: &TileMap, place: &Place) -> Result<(), GpuError> {
+    match place.len() {
+        len if len != map.frame().plain_bytes => Err(GpuError::Range),
+        len if len > TRANSFER_BYTES_MAX => Err(GpuError::TooLarge),
+        _ => Ok(()),
     }
-    if place.len() > TRANSFER_BYTES_MAX {
-        return Err(GpuError::TooLarge);
-    }
-    // At least 8 tokens of 16 numbers are coded, so an encoded tile and its row are smaller than the plain tile.
-    let tile_bytes = map.plain_tile_bytes();
-    let per_step = narrow(STEP_BYTES) / tile_bytes;
-    if per_step == 0 {
-        return Err(GpuError::Unsupported);
-    }
+}
+
+/// Adds a block's tiles to the last batch, and to new ones when that is full or has another shape.
+fn add_tiles(batches: &mut Vec<Tiles>, payload: &[u8], to: &Place) -> Result<(), GpuError> {
+    let map = supported(payload)?;
+    check_length(&map, to)?;
+    let (frame, mut remaining) = (map.frame(), Remaining::of(to));
     let shape = [
         frame.layout.dtype.code().into(),
         frame.tokens.into(),
         frame.exact_tokens.into(),
         frame.layout.head_size.into(),
     ];
-    let word = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let (tiles, mut remaining) = (map.tiles().collect::<Vec<_>>(), Remaining::of(place));
-    let batch = |tiles: &[Tile]| {
-        let start = tiles.first().map_or(0, |tile| tile.bytes.start);
-        let end = tiles.last().map_or(0, |tile| tile.bytes.end);
-        let table_bytes = tiles.len() * ROW_BYTES;
-        let rows = tiles.iter().flat_map(|tile| {
-            let scheme = 2 * u32::from(frame.codec == Codec::Fp8) + u32::from(tile.is_value);
-            [word(table_bytes + tile.bytes.start - start), scheme, 0]
-        });
-        Batch {
-            tiles: Tiles {
-                count: word(tiles.len()),
+    // At least 8 tokens of 16 numbers are coded, so an encoded tile and its row are smaller than the plain tile.
+    let per_step = narrow(STEP_BYTES) / map.plain_tile_bytes();
+    for tile in map.tiles() {
+        let is_open = |last: &Tiles| last.shape == shape && last.encoded.len() < per_step;
+        if !batches.last().is_some_and(is_open) {
+            batches.push(Tiles {
                 shape,
-                rows: rows.flat_map(u32::to_le_bytes).collect(),
-                packed_bytes: table_bytes + end - start,
-            },
-            encoded: start..end,
-            plain: remaining.take(wide(tiles.len() * tile_bytes)).collect(),
+                ..Tiles::default()
+            });
         }
-    };
-    Ok(tiles.chunks(per_step).map(batch).collect())
+        let scheme = 2 * u32::from(frame.codec == Codec::Fp8) + u32::from(tile.is_value);
+        let (batch, bytes) =
+            (batches.last_mut().zip(payload.get(tile.bytes))).ok_or(GpuError::Range)?;
+        batch.encoded.push((scheme, Span::of(bytes)));
+        batch
+            .plain
+            .extend(remaining.take(wide(map.plain_tile_bytes())));
+    }
+    Ok(())
 }

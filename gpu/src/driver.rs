@@ -1,10 +1,11 @@
 //! Every call of the CUDA driver.
 //!
-//! Device addresses are plain numbers: a wrong one fails on the GPU and cannot touch host memory. The only host memory that the GPU
-//! accesses is a [`Slot`], which cannot be read or written while a copy may be using it.
+//! Addresses are plain numbers. The only host memory that the GPU accesses is a [`Slot`], which cannot be read or written while a
+//! copy may be using it, and the pinned spans of a job.
 
 #![expect(unsafe_code, reason = "the CUDA driver is a C library")]
 
+use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ops::Range;
 use std::ptr::{self, null_mut};
@@ -12,6 +13,7 @@ use std::ptr::{self, null_mut};
 use cudarc::driver::sys::{self, CUresult};
 use thiserror::Error;
 
+use crate::step::Move;
 use crate::{GpuInfo, Unavailable, Uuid};
 
 /// cudarc panics at the first call of a function that the library lacks, so the imported functions are also listed for [`discover`].
@@ -23,12 +25,11 @@ macro_rules! import {
 }
 
 import! {
-    cuInit cuDeviceGetCount cuDeviceGet cuDeviceGetName cuDeviceGetUuid_v2 cuDeviceTotalMem_v2
+    cuInit cuDeviceGetCount cuDeviceGet cuDeviceGetName cuDeviceGetUuid_v2 cuDeviceTotalMem_v2 cuDeviceGetAttribute
     cuDevicePrimaryCtxRetain cuDevicePrimaryCtxRelease_v2 cuCtxSetCurrent
     cuModuleLoadData cuModuleGetFunction cuModuleUnload cuLaunchKernel
-    cuMemGetInfo_v2 cuMemAlloc_v2 cuMemFree_v2 cuMemHostAlloc cuMemFreeHost
-    cuIpcOpenMemHandle_v2 cuIpcCloseMemHandle cuMemGetAddressRange_v2
-    cuMemcpyHtoDAsync_v2 cuMemcpyDtoHAsync_v2 cuMemcpyDtoDAsync_v2
+    cuMemGetInfo_v2 cuMemAlloc_v2 cuMemFree_v2 cuMemHostAlloc cuMemFreeHost cuMemHostRegister_v2 cuMemHostUnregister
+    cuIpcGetMemHandle cuIpcOpenMemHandle_v2 cuIpcCloseMemHandle cuMemGetAddressRange_v2 cuMemcpyAsync
     cuStreamCreate cuStreamQuery cuStreamDestroy_v2 cuEventCreate cuEventRecord cuEventQuery cuEventDestroy_v2
 }
 
@@ -39,6 +40,24 @@ const PTX: &str = include_str!("../kernels/kernels.ptx");
 const STREAM_NON_BLOCKING: u32 = 1;
 const EVENT_DISABLE_TIMING: u32 = 2;
 const IPC_LAZY_ENABLE_PEER_ACCESS: u32 = 1;
+const HOST_REGISTER_PORTABLE: u32 = 1;
+const COMPUTE_MODE_DEFAULT: c_int = 0;
+/// A `CUmemcpyAttributes` that reads sources in stream order, without hints or flags.
+const COPY_ATTRIBUTES: [u32; 6] = [1, 0, 0, 0, 0, 0];
+
+/// `cuMemcpyBatchAsync` as of CUDA 12.8: targets, sources, sizes and their count; attributes, their first copies and their count;
+/// the index of a failure; and the stream.
+type CopyBatch = unsafe extern "C" fn(
+    *const u64,
+    *const u64,
+    *const usize,
+    usize,
+    *const [u32; 6],
+    *const usize,
+    usize,
+    *mut usize,
+    sys::CUstream,
+) -> CUresult;
 
 /// A failed driver call.
 #[derive(Clone, Copy, Debug, Error)]
@@ -111,6 +130,20 @@ pub fn discover() -> Result<Vec<GpuInfo>, Unavailable> {
     Ok(gpus.collect::<Result<_, _>>()?)
 }
 
+/// Whether the GPU's compute mode allows at most one process a context. Creates none.
+pub fn is_exclusive(gpu: &GpuInfo) -> bool {
+    let (mut mode, attribute) = (
+        COMPUTE_MODE_DEFAULT,
+        sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_MODE,
+    );
+    let read = load().is_ok()
+        && device(gpu.ordinal).is_ok_and(|device| {
+            // SAFETY: the pointer is to a local.
+            unsafe { call!(cuDeviceGetAttribute(&raw mut mode, attribute, device)) }.is_ok()
+        });
+    read && mode != COMPUTE_MODE_DEFAULT
+}
+
 fn load() -> Result<(), Unavailable> {
     // SAFETY: runs the initialisers of the system's CUDA library, which have no preconditions.
     if !unsafe { sys::is_culib_present() } {
@@ -164,7 +197,6 @@ fn describe(ordinal: u32) -> Result<GpuInfo, Failure> {
 pub(crate) enum Kernel {
     MovePieces([u64; 1]),
     Decode([u64; 6]),
-    Encode([u64; 6]),
 }
 
 /// A queue of work that runs in order. Must not outlive its [`Context`].
@@ -185,7 +217,8 @@ pub(crate) struct Slot {
 pub(crate) struct Context {
     device: Option<sys::CUdevice>,
     module: sys::CUmodule,
-    functions: [sys::CUfunction; 3],
+    functions: [sys::CUfunction; 2],
+    copy_batch: Cell<Option<CopyBatch>>,
     streams: Vec<sys::CUstream>,
     events: Vec<sys::CUevent>,
     allocations: Vec<u64>,
@@ -206,17 +239,86 @@ impl Context {
         // SAFETY: the image is text that ends in a zero byte.
         unsafe { call!(cuModuleLoadData(&raw mut module, ptx.as_ptr().cast())) }?;
         this.module = module;
-        let names = [c"move_pieces", c"decode", c"encode"];
+        let names = [c"move_pieces", c"decode"];
         for (function, name) in this.functions.iter_mut().zip(names) {
             // SAFETY: the module is loaded, and the name ends in a zero byte.
             unsafe { call!(cuModuleGetFunction(function, module, name.as_ptr())) }?;
         }
+        // SAFETY: the library is loaded.
+        let library = unsafe { sys::culib() };
+        // SAFETY: this is the function's type, and the library is never unloaded.
+        let copy_batch = unsafe { library.get::<CopyBatch>(b"cuMemcpyBatchAsync".as_slice()) };
+        this.copy_batch
+            .set(copy_batch.ok().map(|function| *function));
         Ok(this)
     }
 
     /// Whether every slot is in pinned memory.
     pub(crate) fn is_pinned(&self) -> bool {
         self.unpinned.is_empty()
+    }
+
+    pub(crate) fn has_batches(&self) -> bool {
+        self.copy_batch.get().is_some()
+    }
+
+    /// Pins mapped memory for all GPUs.
+    pub(crate) fn pin(&self, addresses: &Range<usize>) -> Result<(), Failure> {
+        let start = ptr::without_provenance_mut(addresses.start);
+        // SAFETY: the driver checks the range, and does not change its contents.
+        unsafe {
+            call!(cuMemHostRegister_v2(
+                start,
+                addresses.len(),
+                HOST_REGISTER_PORTABLE
+            ))
+        }
+    }
+
+    /// Reverses [`Self::pin`], for memory that no queued work uses.
+    pub(crate) fn unpin(&self, address: usize) -> Result<(), Failure> {
+        // SAFETY: the driver checks the address.
+        unsafe { call!(cuMemHostUnregister(ptr::without_provenance_mut(address))) }
+    }
+
+    /// Queues copies, which may run in any order. Their host memory belongs to a slot or a job.
+    pub(crate) fn copy(&self, stream: Stream, moves: &[Move]) -> Result<(), Failure> {
+        if let Some(copy_batch) = self.copy_batch.get().filter(|_| moves.len() > 1) {
+            let (to, from): (Vec<u64>, Vec<u64>) = moves.iter().map(|it| (it.to, it.from)).unzip();
+            let sizes: Vec<usize> = moves.iter().map(|it| narrow(it.len)).collect();
+            let (count, mut failed) = (moves.len(), 0);
+            // SAFETY: the arrays have `count` elements and are read before it returns. The memory is left alone until the copies end.
+            let result = unsafe {
+                copy_batch(
+                    to.as_ptr(),
+                    from.as_ptr(),
+                    sizes.as_ptr(),
+                    count,
+                    &COPY_ATTRIBUTES,
+                    &0,
+                    1,
+                    &raw mut failed,
+                    stream.0,
+                )
+            };
+            if check("cuMemcpyBatchAsync", result).is_ok() {
+                return Ok(());
+            }
+            // Some platforms have the function and refuse it. A real failure shows in the single copies too.
+            self.copy_batch.set(None);
+        }
+        moves.iter().try_for_each(|it| {
+            // SAFETY: the memory is left alone until the copy ends.
+            unsafe { call!(cuMemcpyAsync(it.to, it.from, narrow(it.len), stream.0)) }
+        })
+    }
+
+    /// The handle with which another process maps an allocation.
+    pub(crate) fn export(&self, address: u64) -> Result<[u8; HANDLE_BYTES], Failure> {
+        let mut handle = [0_u8; HANDLE_BYTES];
+        // SAFETY: a `CUipcMemHandle` is that many bytes without alignment.
+        unsafe { call!(cuIpcGetMemHandle(handle.as_mut_ptr().cast(), address)) }?;
+        Ok(handle)
     }
 
     /// Fails if the context has suffered an error from which it cannot recover.
@@ -328,11 +430,10 @@ impl Context {
         mut kernel: Kernel,
         [x, y, threads]: [u32; 3],
     ) -> Result<(), Failure> {
-        let [move_pieces, decode, encode] = self.functions;
+        let [move_pieces, decode] = self.functions;
         let (function, arguments) = match &mut kernel {
             Kernel::MovePieces(arguments) => (move_pieces, arguments.as_mut_slice()),
             Kernel::Decode(arguments) => (decode, arguments.as_mut_slice()),
-            Kernel::Encode(arguments) => (encode, arguments.as_mut_slice()),
         };
         let pointers = arguments
             .iter_mut()
@@ -378,14 +479,6 @@ impl Drop for Context {
     }
 }
 
-impl Stream {
-    /// Queues a copy within the device.
-    pub(crate) fn copy(self, from: u64, to: u64, bytes: u64) -> Result<(), Failure> {
-        // SAFETY: takes no host pointer.
-        unsafe { call!(cuMemcpyDtoDAsync_v2(to, from, narrow(bytes), self.0)) }
-    }
-}
-
 impl Slot {
     const MISUSED: Failure = Failure {
         call: "an access to the staging buffer",
@@ -403,25 +496,12 @@ impl Slot {
             .ok_or(Self::MISUSED)
     }
 
-    fn lend(&mut self, range: &Range<usize>) -> Result<*mut c_void, Failure> {
+    /// The address of a part of the buffer, for a copy.
+    pub(crate) fn lend(&mut self, range: &Range<usize>) -> Result<u64, Failure> {
         self.is_busy = true;
-        let start = self.host.cast::<u8>().wrapping_add(range.start);
+        let start = self.host.cast::<u8>().expose_provenance() + range.start;
         let fits = range.end <= self.host.len();
-        fits.then_some(start.cast()).ok_or(Self::MISUSED)
-    }
-
-    /// Queues a copy to the device.
-    pub(crate) fn send(&mut self, from: Range<usize>, to: u64) -> Result<(), Failure> {
-        let host = self.lend(&from)?;
-        // SAFETY: the range is inside the buffer, which is left alone until the copy is done.
-        unsafe { call!(cuMemcpyHtoDAsync_v2(to, host, from.len(), self.stream.0)) }
-    }
-
-    /// Queues a copy from the device.
-    pub(crate) fn receive(&mut self, from: u64, to: Range<usize>) -> Result<(), Failure> {
-        let host = self.lend(&to)?;
-        // SAFETY: the range is inside the buffer, which is left alone until the copy is done.
-        unsafe { call!(cuMemcpyDtoHAsync_v2(host, from, to.len(), self.stream.0)) }
+        fits.then_some(wide(start)).ok_or(Self::MISUSED)
     }
 
     /// Marks the end of this slot's work on the stream.

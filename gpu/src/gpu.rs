@@ -8,7 +8,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::driver::{Context, Failure, narrow, wide};
+use crate::driver::{Context, Failure, narrow};
+use crate::host::{Span, Target};
 use crate::lane::Job;
 use crate::pool::Taken;
 use crate::step::{self, Step};
@@ -36,7 +37,7 @@ pub struct Gpu(Arc<Handle>);
 #[derive(Debug)]
 struct Handle {
     shared: Arc<Shared>,
-    /// Bounded by the two semaphores: a command is an operation, or closes an import.
+    /// Bounded by the two semaphores and the arenas: a command is an operation, closes an import, or unpins a chunk.
     commands: mpsc::Sender<Command>,
     queue: Arc<Semaphore>,
     imports: Arc<Semaphore>,
@@ -78,7 +79,12 @@ impl Gpu {
         &self.shared().info
     }
 
-    /// Whether transfers are staged in pinned memory.
+    /// Whether the driver copies many pieces in one call, as those for CUDA 12.8 and later do.
+    pub fn has_batches(&self) -> bool {
+        self.shared().has_batches.load(Relaxed)
+    }
+
+    /// Whether the driver has pinned all host memory that it was asked to.
     pub fn is_pinned(&self) -> bool {
         self.shared().is_pinned.load(Relaxed)
     }
@@ -184,6 +190,31 @@ impl Gpu {
         }
     }
 
+    /// Allocates memory outside the budget, for the life of the GPU, and exports it as an engine does.
+    ///
+    /// # Errors
+    /// [`GpuError::Lost`].
+    pub async fn export(&self, len: u64) -> Result<(Import, [u8; HANDLE_BYTES]), GpuError> {
+        self.call(move |gpu, context| {
+            let start = context.allocate(len)?;
+            Ok((
+                Import::new(gpu, start..start + len, None),
+                context.export(start)?,
+            ))
+        })
+        .await
+    }
+
+    /// The shortest of several times that the driver takes for one copy from pinned memory, and for one to it. The memory for them
+    /// is kept for the life of the GPU.
+    ///
+    /// # Errors
+    /// [`GpuError::Lost`].
+    pub async fn time_driver(&self, len: u64, rounds: u32) -> Result<[Duration; 2], GpuError> {
+        self.call(move |_, context| crate::self_test::time_driver(context, len, rounds))
+            .await
+    }
+
     /// Maps the allocation that another process exported with `cuIpcGetMemHandle`.
     ///
     /// # Errors
@@ -204,21 +235,27 @@ impl Gpu {
 
     pub(crate) fn close(&self, address: u64) {
         // Closing may fail because the exporter has died, which does not harm this GPU.
-        let close =
-            move |context: &mut Context| context.close(address).or_else(|_| context.probe());
-        self.send(Command::Call(Box::new(close)));
+        self.call_later(move |context| context.close(address).or_else(|_| context.probe()));
     }
 
-    /// Copies the concatenation of `from` to the device.
+    /// Has the GPU's thread release something. If that fails, the GPU is lost.
+    pub(crate) fn call_later(
+        &self,
+        release: impl FnOnce(&mut Context) -> Result<(), Failure> + Send + 'static,
+    ) {
+        self.send(Command::Call(Box::new(release)));
+    }
+
+    /// Copies the concatenation of `from` to the device: directly from a [`HostArena`](crate::HostArena), else through staging.
     ///
     /// # Errors
     /// [`GpuError::Range`] if the lengths differ, [`GpuError::OtherGpu`] or [`GpuError::Lost`].
     pub async fn upload(&self, from: Vec<Bytes>, to: Place) -> Result<(), GpuError> {
-        if wide(from.iter().map(Bytes::len).sum()) != to.len() {
-            return Err(GpuError::Range);
-        }
-        let steps = step::upload(from, &to);
-        self.transfer(Track::Up, steps, vec![to], 0).await.map(drop)
+        let spans = from.iter().map(|part| Span::of(part)).collect();
+        let steps = step::pair(spans, &to, Step::Upload).ok_or(GpuError::Range)?;
+        self.transfer(Track::Up, steps, vec![to], from)
+            .await
+            .map(drop)
     }
 
     /// Copies from the device.
@@ -229,9 +266,21 @@ impl Gpu {
         if from.len() > TRANSFER_BYTES_MAX {
             return Err(GpuError::TooLarge);
         }
-        let (steps, len) = (step::download(&from), narrow(from.len()));
-        let output = self.transfer(Track::Down, steps, vec![from], len).await?;
-        Ok(output.into())
+        let to = vec![0_u8; narrow(from.len())];
+        self.download_into(from, to).await.map(Bytes::from)
+    }
+
+    /// Fills `to` from the device, and returns it. After an error, or if the future is dropped, `to` lives until no copy can write.
+    ///
+    /// # Errors
+    /// [`GpuError::Range`] if the lengths differ, [`GpuError::OtherGpu`] or [`GpuError::Lost`].
+    pub async fn download_into<T: Target>(&self, from: Place, to: T) -> Result<T, GpuError> {
+        // On the heap, so that parts within the target itself keep their addresses.
+        let mut to = vec![to];
+        let spans = to.parts().into_iter().map(Span::of_mut).collect();
+        let steps = step::pair(spans, &from, Step::Download).ok_or(GpuError::Range)?;
+        let filled = self.transfer(Track::Down, steps, vec![from], to).await;
+        filled?.pop().ok_or(GpuError::Range)
     }
 
     /// Copies within the device. If the places overlap, the target's contents are unspecified.
@@ -243,33 +292,38 @@ impl Gpu {
             return Err(GpuError::Range);
         }
         let steps = step::copy(&from, &to);
-        let copied = self.transfer(Track::Within, steps, vec![from, to], 0);
-        copied.await.map(drop)
+        let copied = self.transfer(Track::Within, steps, vec![from, to], ());
+        copied.await
     }
 
     pub(crate) fn shared(&self) -> &Shared {
         &self.0.shared
     }
 
-    pub(crate) async fn transfer(
+    /// Runs steps. `host` owns their host memory, and is returned.
+    pub(crate) async fn transfer<T: Send + 'static>(
         &self,
         track: Track,
         steps: Vec<Step>,
         places: Vec<Place>,
-        output_bytes: usize,
-    ) -> Result<Vec<u8>, GpuError> {
+        host: T,
+    ) -> Result<T, GpuError> {
         if !places.iter().all(|place| place.is_on(self)) {
             return Err(GpuError::OtherGpu);
         }
         if steps.is_empty() {
-            return self.loss().map_or(Ok(Vec::new()), Err);
+            return self.loss().map_or(Ok(host), Err);
         }
         self.submit(track, |reply, permit| {
+            let finish = move || {
+                drop((places, permit));
+                // The caller may have stopped waiting.
+                drop(reply.send(host));
+            };
             let job = Job {
+                gpu: self.clone(),
                 steps: steps.into(),
-                output: Vec::with_capacity(output_bytes),
-                reply,
-                held: (places, permit),
+                finish: Box::new(finish),
             };
             Command::Transfer(track, job)
         })

@@ -2,17 +2,19 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 
-use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
-
+use crate::Gpu;
 use crate::driver::{Context, Failure, Kernel, Slot, Stream, narrow, wide};
-use crate::memory::{Piece, Place};
-use crate::step::{MOVES_MAX, Move, Step, Tiles, total};
+use crate::host::{self, Pin, Span};
+use crate::memory::Piece;
+use crate::step::{MOVES_MAX, Move, STEP_BYTES, Step, Tiles};
+use crate::worker::Track;
 
-/// Steps in flight on a stream: the host fills or empties one slot while the GPU works on the others.
-const SLOTS: usize = 3;
-/// A kernel beats the copy engines only for at least [`SMALL_PIECES_MIN`] pieces below this size (measured by vLLM on an H100).
+/// Steps in flight on a stream: the host prepares one while the GPU works on the other.
+const SLOTS: usize = 2;
+/// Within the device, a kernel beats the copy engines for at least [`SMALL_PIECES_MIN`] pieces below this size (measured by vLLM on
+/// an H100). Copies over the bus never use one, because it would interrupt the engine's kernels.
 const SMALL_BYTES: u64 = 28 << 10;
 const SMALL_PIECES_MIN: usize = 16;
 /// The size of the kernel's `Move`.
@@ -25,17 +27,23 @@ const DECODE_NUMBERS: u64 = 2048;
 
 /// A transfer of at least one step.
 pub(crate) struct Job {
+    pub(crate) gpu: Gpu,
     pub(crate) steps: VecDeque<Step>,
-    /// Receives what the steps download.
-    pub(crate) output: Vec<u8>,
-    pub(crate) reply: oneshot::Sender<Vec<u8>>,
-    /// Held until the last step has finished.
-    pub(crate) held: (Vec<Place>, OwnedSemaphorePermit),
+    /// Owns the memory of the steps, and is called when the last has finished.
+    pub(crate) finish: Box<dyn FnOnce() + Send>,
+}
+
+/// What a step needs until the GPU has finished it.
+#[derive(Default)]
+struct Queued {
+    /// Where the slot's data goes then.
+    staged_for: Vec<Span>,
+    _pins: Vec<Arc<Pin>>,
 }
 
 struct Flight {
     slot: Slot,
-    received: usize,
+    queued: Queued,
     is_last: bool,
 }
 
@@ -45,22 +53,28 @@ pub(crate) struct Lane {
     table: u64,
     plain: u64,
     packed: u64,
+    may_pin: bool,
     idle: Vec<Slot>,
     flying: VecDeque<Flight>,
     jobs: VecDeque<Job>,
 }
 
 impl Lane {
-    /// A lane that stages up to `bytes` a step.
-    pub(crate) fn new(context: &mut Context, bytes: u64, pin: bool) -> Result<Self, Failure> {
+    pub(crate) fn new(context: &mut Context, track: Track, pin: bool) -> Result<Self, Failure> {
+        let (staged, decoded) = match track {
+            Track::Up => (STEP_BYTES, STEP_BYTES),
+            Track::Down => (STEP_BYTES, 0),
+            Track::Within | Track::Calls => (0, 0),
+        };
         let stream = context.stream()?;
-        let table = context.allocate(wide(TABLE_BYTES) + 2 * bytes)?;
-        let slots = (0..SLOTS).map(|_| context.slot(stream, TABLE_BYTES + narrow(bytes), pin));
+        let table = context.allocate(wide(TABLE_BYTES) + 2 * decoded)?;
+        let slots = (0..SLOTS).map(|_| context.slot(stream, TABLE_BYTES + narrow(staged), pin));
         Ok(Self {
             stream,
             table,
             plain: table + wide(TABLE_BYTES),
-            packed: table + wide(TABLE_BYTES) + bytes,
+            packed: table + wide(TABLE_BYTES) + decoded,
+            may_pin: pin,
             idle: slots.collect::<Result<_, _>>()?,
             flying: VecDeque::new(),
             jobs: VecDeque::new(),
@@ -77,23 +91,23 @@ impl Lane {
 
     /// Completes the oldest step, if the GPU has finished it.
     pub(crate) fn finish_step(&mut self) -> Result<bool, Failure> {
-        let (Some(flight), Some(job)) = (self.flying.front_mut(), self.jobs.front_mut()) else {
+        let Some(flight) = self.flying.front_mut() else {
             return Ok(false);
         };
         if !flight.slot.is_done()? {
             return Ok(false);
         }
-        let received = flight.slot.bytes(data(0, flight.received))?;
-        job.output.extend_from_slice(received);
-        if flight.is_last
-            && let Some(job) = self.jobs.pop_front()
-        {
-            drop(job.held);
-            // The caller may have stopped waiting.
-            drop(job.reply.send(job.output));
+        let mut at = 0;
+        for span in &flight.queued.staged_for {
+            span.write(flight.slot.bytes(data(at, span.len))?);
+            at += span.len;
         }
+        let is_last = flight.is_last;
         let freed = self.flying.pop_front();
         self.idle.extend(freed.map(|flight| flight.slot));
+        if is_last && let Some(job) = self.jobs.pop_front() {
+            (job.finish)();
+        }
         Ok(true)
     }
 
@@ -103,104 +117,114 @@ impl Lane {
             && let Some(mut slot) = self.idle.pop()
             && let Some(step) = job.steps.pop_front()
         {
-            let is_last = job.steps.is_empty();
-            let received = self.queue(context, &mut slot, step)?;
-            slot.record()?;
+            let (is_last, gpu) = (job.steps.is_empty(), job.gpu.clone());
+            let queued = self.queue((context, &gpu), &mut slot, step)?;
+            let recorded = slot.record();
             self.flying.push_back(Flight {
                 slot,
-                received,
+                queued,
                 is_last,
             });
-            return Ok(true);
+            return recorded.map(|()| true);
         }
         Ok(false)
     }
 
-    /// Returns how many bytes the slot will receive.
-    fn queue(&self, context: &Context, slot: &mut Slot, step: Step) -> Result<usize, Failure> {
+    fn queue(
+        &self,
+        (context, gpu): (&Context, &Gpu),
+        slot: &mut Slot,
+        step: Step,
+    ) -> Result<Queued, Failure> {
+        let direct =
+            |copies: &[(Span, u64)]| self.may_pin.then(|| host::direct(copies, gpu, context))?;
+        let (mut staged_for, mut pins) = (Vec::new(), Vec::new());
+        let moves;
         match step {
-            Step::Upload(parts, to) if is_scattered(&to) => {
-                let staged = stage(slot, &parts)?;
-                let moves = Moves::stage(slot, self.scatter(&to))?;
-                slot.send(staged, self.plain)?;
-                self.run(context, slot, &moves).map(|()| 0)
+            Step::Upload(copies) => {
+                (moves, pins) = match direct(&copies) {
+                    Some(direct) => direct,
+                    None => {
+                        stage(slot, copies.iter().map(|(span, _)| *span))?;
+                        (staged(slot, &copies)?, pins)
+                    }
+                };
+                context.copy(self.stream, &moves)?;
             }
-            Step::Upload(parts, to) => {
-                stage(slot, &parts)?;
-                for (at, piece) in offsets(&to) {
-                    slot.send(data(narrow(at), narrow(piece.len)), piece.address)?;
-                }
-                Ok(0)
-            }
-            Step::Download(from) if is_scattered(&from) => {
-                let moves = Moves::stage(slot, self.gather(&from))?;
-                self.run(context, slot, &moves)?;
-                slot.receive(self.plain, data(0, total(&from)))?;
-                Ok(total(&from))
-            }
-            Step::Download(from) => {
-                for (at, piece) in offsets(&from) {
-                    slot.receive(piece.address, data(narrow(at), narrow(piece.len)))?;
-                }
-                Ok(total(&from))
+            Step::Download(copies) => {
+                (moves, pins) = match direct(&copies) {
+                    Some(direct) => direct,
+                    None => {
+                        staged_for.extend(copies.iter().map(|(span, _)| *span));
+                        (staged(slot, &copies)?, pins)
+                    }
+                };
+                let reversed: Vec<_> = moves.into_iter().map(Move::reversed).collect();
+                context.copy(self.stream, &reversed)?;
             }
             Step::Copy(moves) => {
                 let moves = Moves::stage(slot, moves)?;
-                self.run(context, slot, &moves).map(|()| 0)
+                context.copy(self.stream, self.table_move(slot, &moves)?.as_slice())?;
+                self.run(context, &moves)?;
             }
-            Step::Decode(tiles, bytes, to) => {
-                let staged = stage(slot, &[tiles.rows.clone(), bytes])?;
-                let moves = Moves::stage(slot, self.scatter(&to))?;
-                slot.send(staged, self.packed)?;
-                let [_, tokens, _, dims] = tiles.shape;
-                let slices = (tokens * dims).div_ceil(DECODE_NUMBERS);
-                let grid = [tiles.count, u32::try_from(slices).unwrap_or(1), THREADS];
-                context.launch(self.stream, Kernel::Decode(self.arguments(&tiles)), grid)?;
-                self.run(context, slot, &moves).map(|()| 0)
-            }
-            Step::Encode(tiles, from) => {
-                let staged = stage(slot, std::slice::from_ref(&tiles.rows))?;
-                let moves = Moves::stage(slot, self.gather(&from))?;
-                slot.send(staged, self.packed)?;
-                self.run(context, slot, &moves)?;
-                let grid = [tiles.count, 1, THREADS];
-                context.launch(self.stream, Kernel::Encode(self.arguments(&tiles)), grid)?;
-                slot.receive(self.packed, data(0, tiles.packed_bytes))?;
-                Ok(tiles.packed_bytes)
-            }
+            Step::Decode(tiles) => self.decode(context, slot, &tiles)?,
         }
+        Ok(Queued {
+            staged_for,
+            _pins: pins,
+        })
     }
 
-    const fn arguments(&self, tiles: &Tiles) -> [u64; 6] {
+    fn decode(&self, context: &Context, slot: &mut Slot, tiles: &Tiles) -> Result<(), Failure> {
+        let rows = tiles.rows();
+        let encoded = tiles.encoded.iter().map(|(_, span)| *span);
+        let len = stage(slot, std::iter::once(Span::of(&rows)).chain(encoded))?;
+        let moves = Moves::stage(slot, self.scatter(&tiles.plain))?;
+        let mut uploads = vec![Move {
+            from: slot.lend(&data(0, len))?,
+            to: self.packed,
+            len: wide(len),
+        }];
+        uploads.extend(self.table_move(slot, &moves)?);
+        context.copy(self.stream, &uploads)?;
         let [dtype, tokens, exact, dims] = tiles.shape;
-        [self.packed, self.plain, dtype, tokens, exact, dims]
+        let slices = (tokens * dims).div_ceil(DECODE_NUMBERS);
+        let [columns, slices] =
+            [wide(tiles.encoded.len()), slices].map(|it| u32::try_from(it).unwrap_or(1));
+        let kernel = Kernel::Decode([self.packed, self.plain, dtype, tokens, exact, dims]);
+        context.launch(self.stream, kernel, [columns, slices, THREADS])?;
+        self.run(context, &moves)
     }
 
     fn scatter(&self, to: &[Piece]) -> Vec<Move> {
-        let moves = offsets(to).map(|(at, piece)| Move {
-            from: self.plain + at,
-            to: piece.address,
-            len: piece.len,
+        let moves = to.iter().scan(self.plain, |end, piece| {
+            *end += piece.len;
+            Some(Move {
+                from: *end - piece.len,
+                to: piece.address,
+                len: piece.len,
+            })
         });
         moves.collect()
     }
 
-    fn gather(&self, from: &[Piece]) -> Vec<Move> {
-        let mut moves = self.scatter(from);
-        for each in &mut moves {
-            std::mem::swap(&mut each.from, &mut each.to);
-        }
-        moves
+    /// The upload of the kernel's table, if it has one.
+    fn table_move(&self, slot: &mut Slot, moves: &Moves) -> Result<Option<Move>, Failure> {
+        let len = moves.in_table * MOVE_BYTES;
+        let (from, to) = (slot.lend(&(0..len))?, self.table);
+        Ok((len > 0).then(|| Move {
+            from,
+            to,
+            len: wide(len),
+        }))
     }
 
-    fn run(&self, context: &Context, slot: &mut Slot, moves: &Moves) -> Result<(), Failure> {
+    fn run(&self, context: &Context, moves: &Moves) -> Result<(), Failure> {
         if moves.in_table > 0 {
-            slot.send(0..moves.in_table * MOVE_BYTES, self.table)?;
             let grid = [u32::try_from(moves.in_table).unwrap_or(0), 1, THREADS];
             context.launch(self.stream, Kernel::MovePieces([self.table]), grid)?;
         }
-        let mut others = moves.others.iter();
-        others.try_for_each(|each| self.stream.copy(each.from, each.to, each.len))
+        context.copy(self.stream, &moves.others)
     }
 }
 
@@ -232,29 +256,31 @@ impl Moves {
     }
 }
 
-fn is_scattered(pieces: &[Piece]) -> bool {
-    let small = pieces.iter().filter(|piece| piece.len < SMALL_BYTES);
-    small.count() >= SMALL_PIECES_MIN
-}
-
-/// Each piece with the bytes before it.
-fn offsets(pieces: &[Piece]) -> impl Iterator<Item = (u64, &Piece)> {
-    pieces.iter().scan(0, |end, piece| {
-        *end += piece.len;
-        Some((*end - piece.len, piece))
-    })
-}
-
 /// A range of a slot's data.
 const fn data(at: usize, len: usize) -> Range<usize> {
     TABLE_BYTES + at..TABLE_BYTES + at + len
 }
 
-fn stage(slot: &mut Slot, parts: &[Bytes]) -> Result<Range<usize>, Failure> {
+/// Fills a slot's data, and returns its length.
+fn stage(slot: &mut Slot, spans: impl Iterator<Item = Span>) -> Result<usize, Failure> {
     let mut at = 0;
-    for part in parts {
-        slot.bytes(data(at, part.len()))?.copy_from_slice(part);
-        at += part.len();
+    for span in spans {
+        span.read(slot.bytes(data(at, span.len))?);
+        at += span.len;
     }
-    Ok(data(0, at))
+    Ok(at)
+}
+
+/// Moves to the device from a slot that holds the spans back to back.
+fn staged(slot: &mut Slot, copies: &[(Span, u64)]) -> Result<Vec<Move>, Failure> {
+    let mut at = 0;
+    let moves = copies.iter().map(|(span, to)| {
+        at += span.len;
+        Ok(Move {
+            from: slot.lend(&data(at - span.len, span.len))?,
+            to: *to,
+            len: wide(span.len),
+        })
+    });
+    moves.collect()
 }

@@ -1,12 +1,14 @@
-//! The test that a GPU passes before it is used: each kind of copy, and each kernel against the CPU.
+//! The test that a GPU passes before it is used: each kind of copy, and each kernel against the CPU. Also the baseline of its speed.
 
 use std::error::Error;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use ultrakv_cache::codec::{Codec, Decoder, Encoder, Frame, RawBlock};
 use ultrakv_cache::layout::{BlockKind, BlockLayout, Dtype};
 
-use crate::driver::{narrow, wide};
+use crate::driver::{Context, Failure, narrow, wide};
+use crate::step::Move;
 use crate::{Gpu, GpuError, Import, Place};
 
 type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
@@ -82,9 +84,31 @@ async fn codecs(gpu: &Gpu, place: Place, codec: Codec, block: &Bytes) -> Outcome
     Decoder::default().decode(&Frame::parse(&payload)?, &payload, &mut decoded)?;
 
     gpu.upload(vec![block.clone()], place.clone()).await?;
-    let encoded = gpu.encode(place.clone(), codec, LAYOUT, TOKENS, 0).await?;
-    compare(&format!("{codec} encoding"), &encoded, &payload)?;
-    gpu.decode(encoded, place.clone()).await?;
+    gpu.decode(payload.into(), place.clone()).await?;
     let found = gpu.download(place).await?;
     compare(&format!("{codec} decoding"), &found, &decoded)
+}
+
+#[expect(clippy::disallowed_methods, reason = "times a real device")]
+pub(crate) fn time_driver(
+    context: &mut Context,
+    len: u64,
+    rounds: u32,
+) -> Result<[Duration; 2], Failure> {
+    let (stream, to) = (context.stream()?, context.allocate(len)?);
+    let mut slot = context.slot(stream, narrow(len), true)?;
+    let from = slot.lend(&(0..narrow(len)))?;
+    let mut time = |copy: Move| {
+        (0..rounds).try_fold(Duration::MAX, |best, _| {
+            let began = Instant::now();
+            context.copy(stream, &[copy])?;
+            slot.record()?;
+            while !slot.is_done()? {
+                std::thread::yield_now();
+            }
+            Ok::<_, Failure>(best.min(began.elapsed()))
+        })
+    };
+    let upload = Move { from, to, len };
+    Ok([time(upload)?, time(upload.reversed())?])
 }

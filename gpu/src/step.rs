@@ -2,17 +2,18 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
-use crate::driver::narrow;
+use crate::driver::{narrow, wide};
+use crate::host::Span;
 use crate::memory::{Piece, Place};
 
 /// Most bytes that a step moves between host and device.
-pub(crate) const STEP_BYTES: u64 = 2 << 20;
-/// Most pieces that one launch of the gather and scatter kernel copies.
+pub const STEP_BYTES: u64 = 16 << 20;
+/// The size of the decoding kernel's `Row`.
+const ROW_BYTES: usize = 8;
+/// Most pieces that one batch, or one launch of the gather and scatter kernel, copies.
 pub(crate) const MOVES_MAX: usize = 8192;
 
-/// A copy within the device.
+/// A copy between addresses on the device or the host.
 #[derive(Clone, Copy)]
 pub(crate) struct Move {
     pub(crate) from: u64,
@@ -20,23 +21,47 @@ pub(crate) struct Move {
     pub(crate) len: u64,
 }
 
-/// The tiles of one launch of a codec kernel.
-pub(crate) struct Tiles {
-    pub(crate) count: u32,
-    /// The kernel's `dtype`, `tokens`, `exact` and `dims`.
-    pub(crate) shape: [u64; 4],
-    /// The table with which the packed buffer starts.
-    pub(crate) rows: Bytes,
-    /// Bytes of the table and the encoded tiles.
-    pub(crate) packed_bytes: usize,
+impl Move {
+    pub(crate) const fn reversed(self) -> Self {
+        let Self { from, to, len } = self;
+        Self {
+            from: to,
+            to: from,
+            len,
+        }
+    }
 }
 
+/// The tiles of one launch of the decoding kernel.
+#[derive(Default)]
+pub(crate) struct Tiles {
+    /// The kernel's `dtype`, `tokens`, `exact` and `dims`.
+    pub(crate) shape: [u64; 4],
+    /// Each with its scheme.
+    pub(crate) encoded: Vec<(u32, Span)>,
+    pub(crate) plain: Vec<Piece>,
+}
+
+impl Tiles {
+    /// The table that precedes the tiles in the packed buffer.
+    pub(crate) fn rows(&self) -> Vec<u8> {
+        let mut end = self.encoded.len() * ROW_BYTES;
+        let rows = self.encoded.iter().flat_map(|(scheme, span)| {
+            end += span.len;
+            [u32::try_from(end - span.len).unwrap_or(u32::MAX), *scheme]
+        });
+        rows.flat_map(u32::to_le_bytes).collect()
+    }
+}
+
+/// Host memory, each part with its address on the device.
+type Copies = Vec<(Span, u64)>;
+
 pub(crate) enum Step {
-    Upload(Vec<Bytes>, Vec<Piece>),
-    Download(Vec<Piece>),
+    Upload(Copies),
+    Download(Copies),
     Copy(Vec<Move>),
-    Decode(Tiles, Bytes, Vec<Piece>),
-    Encode(Tiles, Vec<Piece>),
+    Decode(Tiles),
 }
 
 /// The pieces of a place that are still to be assigned to steps.
@@ -61,37 +86,25 @@ impl Remaining {
     pub(crate) fn take(&mut self, mut bytes: u64) -> impl Iterator<Item = Piece> {
         std::iter::from_fn(move || self.next(bytes).inspect(|piece| bytes -= piece.len))
     }
-
-    fn steps(mut self) -> impl Iterator<Item = Vec<Piece>> {
-        std::iter::repeat_with(move || self.take(STEP_BYTES).take(MOVES_MAX).collect())
-            .take_while(|pieces: &Vec<_>| !pieces.is_empty())
-    }
 }
 
-pub(crate) fn total(pieces: &[Piece]) -> usize {
-    narrow(pieces.iter().map(|piece| piece.len).sum())
-}
-
-pub(crate) fn upload(from: Vec<Bytes>, to: &Place) -> Vec<Step> {
-    let mut from = VecDeque::from(from);
-    let step = |pieces: Vec<Piece>| {
-        let (mut parts, mut wanted) = (Vec::new(), total(&pieces));
-        while wanted > 0
-            && let Some(mut part) = from.pop_front()
-        {
-            if part.len() > wanted {
-                from.push_front(part.split_off(wanted));
+/// Pairs host memory with a place, unless their lengths differ.
+pub(crate) fn pair(spans: Vec<Span>, place: &Place, step: fn(Copies) -> Step) -> Option<Vec<Step>> {
+    let (mut steps, mut remaining) = (Vec::new(), Remaining::of(place));
+    let (mut copies, mut room) = (Vec::new(), STEP_BYTES);
+    for mut span in spans {
+        while span.len > 0 {
+            let piece = remaining.next(room.min(wide(span.len)))?;
+            copies.push((span.split_front(narrow(piece.len)), piece.address));
+            room -= piece.len;
+            if room == 0 || copies.len() == MOVES_MAX {
+                steps.push(step(std::mem::take(&mut copies)));
+                room = STEP_BYTES;
             }
-            wanted -= part.len();
-            parts.push(part);
         }
-        Step::Upload(parts, pieces)
-    };
-    Remaining::of(to).steps().map(step).collect()
-}
-
-pub(crate) fn download(from: &Place) -> Vec<Step> {
-    Remaining::of(from).steps().map(Step::Download).collect()
+    }
+    steps.extend((!copies.is_empty()).then(|| step(copies)));
+    remaining.0.is_empty().then_some(steps)
 }
 
 pub(crate) fn copy(from: &Place, to: &Place) -> Vec<Step> {

@@ -10,7 +10,6 @@ use tokio::sync::{oneshot, watch};
 use crate::driver::{Context, Failure};
 use crate::lane::{Job, Lane};
 use crate::pool::Pool;
-use crate::step::STEP_BYTES;
 use crate::{GpuError, GpuInfo, Unavailable};
 
 /// The pause between polls of unfinished work doubles from the first to the second.
@@ -47,6 +46,7 @@ pub(crate) struct Shared {
     /// Set after a loss, once no queued work can run any more.
     pub(crate) is_settled: watch::Sender<bool>,
     pub(crate) is_pinned: AtomicBool,
+    pub(crate) has_batches: AtomicBool,
     pub(crate) free_bytes: AtomicU64,
     progress: [AtomicU64; 4],
 }
@@ -59,6 +59,7 @@ impl Shared {
             loss: watch::Sender::new(None),
             is_settled: watch::Sender::new(false),
             is_pinned: AtomicBool::new(false),
+            has_batches: AtomicBool::new(false),
             free_bytes: AtomicU64::new(0),
             progress: Default::default(),
         }
@@ -105,25 +106,32 @@ pub(crate) fn run(
         shared.lose(failure.to_string());
     }
     if shared.loss.borrow().is_some() {
-        // Their jobs hold handles, which keep the channel connected.
-        drop(worker.lanes);
-        settle(shared, worker.context, commands);
+        settle(worker, commands);
     }
 }
 
 /// Waits for the copies that a lost GPU has queued: they cannot be cancelled, and a stalled GPU may still run them.
-fn settle(shared: &Shared, context: Context, commands: &Receiver<Command>) {
+fn settle(worker: Worker<'_>, commands: &Receiver<Command>) {
+    let Worker {
+        shared,
+        lanes,
+        mut context,
+    } = worker;
+    // Until then the jobs keep their memory.
     while context.is_busy() {
-        let received = commands.recv_timeout(SETTLE_INTERVAL);
-        if matches!(received, Err(RecvTimeoutError::Disconnected)) {
-            // The copies may still touch the staging memory.
-            return std::mem::forget(context);
-        }
+        std::thread::sleep(SETTLE_INTERVAL);
     }
+    drop(lanes);
     shared.is_settled.send_replace(true);
-    // Dropping a healthy context unmaps the engines' memory. In a failed one, a driver call may hang.
+    // In a failed context, a driver call may hang.
     if context.probe().is_err() {
-        std::mem::forget(context);
+        return std::mem::forget(context);
+    }
+    // The context stays, because other GPUs use the chunks that it pinned. Calls still unmap engines' memory, and unpin.
+    for command in commands {
+        if let Command::Call(call) = command {
+            call(&mut context).ok();
+        }
     }
 }
 
@@ -131,9 +139,9 @@ impl<'a> Worker<'a> {
     fn new(shared: &'a Shared, pin: bool) -> Result<Self, Unavailable> {
         let mut context = Context::new(shared.info.ordinal)?;
         let lanes = [
-            (Track::Up, Lane::new(&mut context, STEP_BYTES, pin)?),
-            (Track::Down, Lane::new(&mut context, STEP_BYTES, pin)?),
-            (Track::Within, Lane::new(&mut context, 0, pin)?),
+            (Track::Up, Lane::new(&mut context, Track::Up, pin)?),
+            (Track::Down, Lane::new(&mut context, Track::Down, pin)?),
+            (Track::Within, Lane::new(&mut context, Track::Within, pin)?),
         ];
         shared.is_pinned.store(context.is_pinned(), Relaxed);
         shared.free_bytes.store(context.free_bytes()?, Relaxed);
@@ -158,7 +166,7 @@ impl<'a> Worker<'a> {
             match received {
                 Ok(command) => self.accept(command)?,
                 Err(RecvTimeoutError::Timeout) => {}
-                // A job holds a handle through its places, so no work is left.
+                // A job holds a handle, so no work is left.
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
             let has_advanced = self.advance()?;
@@ -198,6 +206,8 @@ impl<'a> Worker<'a> {
         for (track, lane) in &mut self.lanes {
             if lane.finish_step()? {
                 self.shared.progress(*track).fetch_add(1, Relaxed);
+                let has_batches = self.context.has_batches();
+                self.shared.has_batches.store(has_batches, Relaxed);
                 has_advanced = true;
             }
             has_advanced |= lane.start_step(&self.context)?;

@@ -5,6 +5,7 @@ import ctypes
 import json
 import os
 import pathlib
+import struct
 import tempfile
 from unittest import mock
 
@@ -14,6 +15,7 @@ import lib
 from ultrakv import Client, GpuTensor
 
 IS_SIMULATED = os.environ.get("ULTRAKV_GPU_DRIVER") != "real"
+COUNTS = ["memory", "calls", "kernels", "uploaded", "downloaded", "staged", "pageable"]
 
 
 class Node(lib.Node):
@@ -26,8 +28,17 @@ class Node(lib.Node):
         super().__init__(*arguments, **options)
 
     def start(self):
-        with mock.patch.dict(os.environ, ULTRAKV_TEST_GPUS=str(self._gpus), ULTRAKV_TEST_GPU_CONTROL=self._control.name):
+        with mock.patch.dict(os.environ, self.machine()):
             super().start()
+
+    def machine(self):
+        """The variables with which another process shares the node's GPUs."""
+        return {"ULTRAKV_TEST_GPUS": str(self._gpus), "ULTRAKV_TEST_GPU_CONTROL": self._control.name}
+
+    def counts(self, device=0):
+        """What the driver has counted of the node's use of a GPU."""
+        counts = pathlib.Path(self._control.name, f"counts-{device}-{self.process.pid}").read_bytes()
+        return dict(zip(COUNTS, struct.unpack("<7Q", counts), strict=True))
 
     def inject(self, fault):
         path = pathlib.Path(self._control.name, fault)
@@ -68,31 +79,32 @@ def cuda(function, *arguments):
     assert getattr(ctypes.CDLL("libcuda.so.1"), function)(*arguments) == 0, function
 
 
-def use_gpu():
-    """Makes GPU 0 current on this thread."""
+def use_gpu(device=0):
+    """Makes a GPU current on this thread."""
     context = ctypes.c_void_p()
     cuda("cuInit", 0)
-    cuda("cuDevicePrimaryCtxRetain", ctypes.byref(context), 0)
+    cuda("cuDevicePrimaryCtxRetain", ctypes.byref(context), device)
     cuda("cuCtxSetCurrent", context)
 
 
 class Memory:
-    """An engine's pages on GPU 0: two interleaved layers in one allocation, and a third in another."""
+    """An engine's pages: two interleaved layers in one allocation, and a third in another."""
 
     PAGES, PAGE_BYTES, BLOCK_BYTES = 16, 8192, 24576
 
-    def __init__(self):
-        use_gpu()
+    def __init__(self, device=0):
+        self.device = device
+        use_gpu(device)
         first, second, size = ctypes.c_uint64(), ctypes.c_uint64(), self.PAGE_BYTES
         for address in (first, second):
             cuda("cuMemAlloc_v2", ctypes.byref(address), ctypes.c_size_t(2 << 20))
         layers = [(first.value + 512, size, 2 * size), (first.value + 512 + size, size, 2 * size), (second.value, size, size)]
-        self.tensors = [GpuTensor(*layer) for layer in sorted(layers)]
+        self.layers = [GpuTensor(*layer) for layer in sorted(layers)]
         for page in range(self.PAGES):
             self.write(page, bytes(self.BLOCK_BYTES))
 
     def _addresses(self, page):
-        return [ctypes.c_uint64(tensor.address + page * tensor.page_stride) for tensor in self.tensors]
+        return [ctypes.c_uint64(tensor.address + page * tensor.page_stride) for tensor in self.layers]
 
     def write(self, page, block):
         for address, part in zip(self._addresses(page), clientlib.split(block, self.PAGE_BYTES), strict=True):
@@ -100,7 +112,7 @@ class Memory:
         cuda("cuCtxSynchronize")
 
     def read(self, page):
-        parts = [ctypes.create_string_buffer(self.PAGE_BYTES) for _ in self.tensors]
+        parts = [ctypes.create_string_buffer(self.PAGE_BYTES) for _ in self.layers]
         for address, part in zip(self._addresses(page), parts, strict=True):
             cuda("cuMemcpyDtoH_v2", part, address, ctypes.c_size_t(self.PAGE_BYTES))
         return b"".join(part.raw for part in parts)
@@ -113,4 +125,4 @@ class Memory:
         return blocks
 
     def export(self, client):
-        return client.gpu_pages(0, self.tensors, self.PAGES)
+        return client.gpu_pages(self.device, self.layers, self.PAGES)

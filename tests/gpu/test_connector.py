@@ -1,105 +1,112 @@
-"""The vLLM connector's copies of GPU pages. Driver calls stand in for torch's streams and copies."""
+"""The vLLM connector on GPU pages, with stand-ins for vLLM and torch."""
 
-import contextlib
-from time import monotonic
 from types import SimpleNamespace as Object
+from unittest import mock
 
-import fake_vllm  # noqa: F401 (it provides the modules that the connector imports)
+import clientlib
+import fake_torch
+import fake_vllm
 import gpulib
 import pytest
-from clientlib import chain
-from gpulib import Memory
-from ultrakv.vllm._copier import Copier, Job
-from ultrakv.vllm._pages import CudaPages
+from clientlib import chain, wait_until
+from test_vllm_connector import matched, new_request, unsettled
+from ultrakv.vllm import UltraKVConnector, _copier, _worker
 
 FALLBACK = "through pinned host memory"
 
 
-def tensor(layer):
-    return Object(
-        shape=[Memory.PAGES, layer.page_bytes],
-        dtype="uint8",
-        device=Object(type="cuda", index=0),
-        stride=lambda: [layer.page_stride, 1],
-        element_size=lambda: 1,
-        data_ptr=lambda: layer.address,
-        untyped_storage=lambda: Object(data_ptr=lambda: layer.address),
-    )
+@pytest.fixture(autouse=True)
+def slices_of_two_pages(monkeypatch):
+    monkeypatch.setattr(_copier, "_IPC_SLICE_BYTES", 2 * gpulib.Memory.BLOCK_BYTES)
 
 
-class Pages(CudaPages):
-    """`pending` is work that the model has started: it takes effect only when somebody waits for the fence."""
-
-    def __init__(self):
-        self.memory, self.pending, self.pinned = Memory(), [], 0
-        tensors = {f"layer {number}": tensor(layer) for number, layer in enumerate(self.memory.tensors)}
-        super().__init__(tensors, dict.fromkeys(tensors, Object(page_size_bytes=Memory.PAGE_BYTES)), Memory.PAGES)
-
-    def _view(self, *_):
-        return None
-
-    def pin(self, _):
-        self.pinned += 1
-
-    def unpin(self, _):
-        self.pinned -= 1
-
-    def fence(self):
-        return self
-
-    def synchronize(self):
-        gpulib.use_gpu()
-        while self.pending:
-            self.pending.pop()()
-
-    def copy(self, pages, blocks, fence, *, load):
-        fence.synchronize()
-        for page, block in zip(pages, blocks, strict=True):
-            if load:
-                self.memory.write(page, block)
-            else:
-                block[:] = self.memory.read(page)
+def start(node, device=0, **options):
+    with mock.patch.object(fake_vllm, "Memory", lambda *_: fake_torch.Memory(device)):
+        return fake_vllm.Engine(clientlib.url(node), fake_torch.Memory.GEOMETRY, **options)
 
 
-@contextlib.contextmanager
-def engine(client, use_ipc=True):
-    pages = Pages()
-    with contextlib.closing(Copier(client, [pages], 3, 120, use_ipc=use_ipc)) as copier:
-        yield copier, pages, client.namespace("connector")
+def save(engine):
+    """Returns the keys and the blocks, which the model computes only when something waits for it."""
+    keys, pages, (memory,) = chain(3), [0, 1, 2, 3], engine.memories
+    request = new_request(keys, skip_reading_prefix_cache=True)
+    assert matched(engine, request) == 0
+    engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(pages), 0)
+    fake_torch.pending.append(lambda: memory.fill(keys))
+    engine.step({request.request_id: (request.num_tokens, pages)})
+    return keys, [clientlib.payload(key, memory.BLOCK_BYTES) for key in keys]
 
 
-def hand_over(writer, reader, attachment=None):
-    """One engine saves a chain, and the other loads it."""
-    (saver, source, cache), (loader, target, _), keys = writer, reader, chain(3)
-    source.pending.append(lambda: source.memory.fill(keys))
-    if attachment:
-        cache.store(keys, [b"block"] * 3)
-        cache = cache.attachment(attachment)
-    assert saver.store(Job(keys, source.fence(), monotonic() + 120), cache, source, 0, [0, 1, 2]) == 3
-    assert sum(loader.load(Job([*keys, b"missing"], target.fence(), monotonic() + 120), cache, target, 1, [9, 7, 8])) == 2
-    assert [target.memory.read(page) for page in (9, 7)] == source.memory.fill(keys)[1:]
+def begin_load(engine, keys, pages):
+    request = new_request(keys)
+    assert matched(engine, request) == 4 * len(keys)
+    engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(pages), 4 * len(keys))
+    return request.request_id
 
 
-def test_engines_with_and_without_ipc_share_blocks(client, caplog):
-    with engine(client) as direct, engine(client, use_ipc=False) as staged:
-        for attachment in (None, "window"):
-            hand_over(direct, staged, attachment)
-            hand_over(staged, direct, attachment)
-        assert (direct[1].pinned, staged[1].pinned) == (0, 3)
-    assert FALLBACK not in caplog.text
+def hand_over(writer, reader):
+    keys, blocks = save(writer)
+    begin_load(reader, keys, [9, 7, 8])
+    assert not reader.step()
+    assert [reader.memories[0].read(page) for page in (9, 7, 8)] == blocks
+
+
+def test_engines_with_and_without_ipc_share_blocks(node, caplog):
+    with start(node) as direct:
+        assert not fake_torch.pinned
+        with start(node, gpu_ipc=False) as staged:
+            hand_over(direct, staged)
+            hand_over(staged, direct)
+            assert len(fake_torch.pinned) == 3
+    assert FALLBACK not in caplog.text and not fake_torch.pinned
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("gpu_ipc", [True, False])
+def test_a_rank_uses_its_own_gpu_and_one_stream(binary, gpu_ipc):
+    fake_torch.contexts.clear()
+    with gpulib.start(binary) as node, start(node, 1, gpu_ipc=gpu_ipc) as engine:
+        for _ in range(2):
+            hand_over(engine, engine)
+        assert [node.counts(device)["memory"] > 0 for device in range(2)] == [False, gpu_ipc]
+    assert fake_torch.contexts == {1}
+    assert sum(stream.device.index == 1 for stream in fake_torch.streams) <= 1
 
 
 def test_without_a_local_node_the_connector_stages_and_says_so_once(node, caplog):
-    with node.client(transport="tcp") as client, engine(client) as remote:
+    with start(node, transport="tcp") as remote:
         hand_over(remote, remote)
     assert caplog.text.count(FALLBACK) == 1
 
 
 @pytest.mark.simulated
 def test_the_connector_goes_on_when_the_node_loses_its_gpu(binary, caplog):
-    with gpulib.start(binary, 1) as node, node.client() as client, engine(client) as local:
+    with gpulib.start(binary, 1) as node, start(node) as local:
         hand_over(local, local)
         assert FALLBACK not in caplog.text
         node.inject("lost-0")
         hand_over(local, local)
     assert caplog.text.count(FALLBACK) == 1
+
+
+@pytest.mark.simulated
+def test_a_stalled_load_fails_its_request_and_keeps_its_pages_until_it_ends(node, monkeypatch):
+    with start(node) as engine:
+        keys, _ = save(engine)
+        name, calls = begin_load(engine, keys, [9, 7, 8]), node.counts()["calls"]
+        with node.stalled():
+            assert not engine.step(call=unsettled)
+            # The node polls its copy.
+            wait_until(lambda: node.counts()["calls"] > calls + 1000, "the copy to start")
+            monkeypatch.setattr(_worker, "monotonic", lambda: float("inf"))
+            assert [engine.step(call=unsettled) for _ in range(3)] == [set(), {name}, set()]
+            assert engine.pool.held() == [7, 9] and engine.manager.reset_prefix_cache()
+        wait_until(lambda: engine.step() or not engine.pool.held(), "the release")
+
+
+@pytest.mark.parametrize(
+    ("device", "is_hybrid", "tokens", "layout"), [("cuda", False, 16, "BLHNC"), ("cuda", True, 16, None), ("cuda", False, 128, None)]
+)
+def test_pages_that_span_layers_are_asked_for_where_vllm_allows_them(device, is_hybrid, tokens, layout):
+    model, cache = Object(is_hybrid=is_hybrid, use_mla=False), Object(block_size=tokens, kv_cache_dtype_skip_layers=[])
+    config = Object(device_config=Object(device_type=device), model_config=model, cache_config=cache)
+    assert UltraKVConnector.get_required_kvcache_layout(config) == layout

@@ -1,12 +1,17 @@
 """Which GPUs a node uses, and what it tells operators."""
 
 import json
+import os
+import pathlib
+import subprocess
+import sys
 
 import clientlib
 import gpulib
 import lib
 import pytest
 from disklib import Api, content
+from ultrakv import UnavailableError
 
 pytestmark = pytest.mark.simulated
 
@@ -35,18 +40,55 @@ def test_without_a_usable_gpu_the_host_serves_and_the_reason_is_given(binary, gp
 
 
 def test_a_gpu_that_fails_its_self_test_is_left_out(binary):
-    with gpulib.start(binary, faults=["corrupt-0"], pin_memory=False) as node:
+    with gpulib.start(binary, faults=["corrupt-0"], pin_memory=False) as node, node.client() as client:
+        with gpulib.Memory(0).export(client) as gpu, pytest.raises(UnavailableError, match="self-test"):
+            gpu.connect()
+        with gpulib.Memory(1).export(client) as gpu:
+            gpu.connect()
         report = node.report()
-        assert [(device["ordinal"], device["pinned"]) for device in report["devices"]] == [(1, False)]
-        assert (report["status"], warnings(node)) == ("unhealthy", ["gpu_self_test_failed"])
+        devices = [(device["status"], device["open"], device["pinned"]) for device in report["devices"]]
+        assert devices == [("lost", False, False), ("ready", True, False)]
+        assert (report["status"], [problem["code"] for problem in report["problems"]]) == ("unhealthy", ["gpu_self_test_failed"])
+
+
+@pytest.mark.parametrize(("settings", "faults"), [({}, []), ({"device": "cuda"}, ["exclusive-0", "exclusive-1"])])
+def test_an_engine_that_starts_later_finds_its_gpu_unused(binary, settings, faults):
+    with gpulib.start(binary, faults=faults, **settings) as node:
+        Api(node).store(["block"])
+        assert all(Api(node).read(["block"]) for _ in range(3))
+        node.inject("exclusive-0")
+        environment = os.environ | node.machine() | {"PYTHONPATH": os.pathsep.join(sys.path)}
+        command = [sys.executable, pathlib.Path(__file__).with_name("dying_engine.py"), clientlib.url(node), "store"]
+        engine = subprocess.run(command, env=environment, input="", capture_output=True, text=True)
+        # The engine has its context, so the node gets none.
+        assert "gpu_ipc_unavailable" in engine.stderr and "DEVICE_UNAVAILABLE" in engine.stderr
+        assert [node.counts(device)["memory"] for device in range(2)] == [0, 0]
+
+
+def test_a_mig_instance_is_selected_by_its_uuid(binary):
+    with gpulib.start(binary, device="MIG-756c7472-616b-762d-7465-73742d677001") as node:
+        assert [device["ordinal"] for device in node.report()["devices"]] == [1]
+
+
+def test_doctor_tests_each_gpu_with_a_second_process(binary, tmp_path):
+    for fault in ("no-ipc-1", "exclusive-2"):
+        (tmp_path / fault).touch()
+    environment = os.environ | {"ULTRAKV_TEST_GPUS": "3", "ULTRAKV_TEST_GPU_CONTROL": str(tmp_path)}
+    result = subprocess.run([binary, "doctor", "--gpu", "--json"], env=environment, capture_output=True)
+    working, without_ipc, exclusive = json.loads(result.stdout)["gpus"]
+    assert (result.returncode, working["problem"], working["batches"], len(working["rates"])) == (5, None, True, 4)
+    assert "cuIpcOpenMemHandle" in without_ipc["problem"]["detail"] and "MPS" in exclusive["problem"]["hint"]
+    result = subprocess.run([binary, "doctor", "--gpu"], env=environment | {"ULTRAKV_TEST_GPUS": "0"}, capture_output=True, text=True)
+    assert (result.returncode, "PROBLEM gpu_no_device" in result.stdout) == (5, True)
 
 
 def test_operators_see_the_selected_gpu(node):
     (device,) = node.report()["devices"]
-    assert (device["ordinal"], device["pinned"], device["limit_bytes"]) == (0, True, 256 << 20)
+    assert (device["ordinal"], device["limit_bytes"]) == (0, 256 << 20)
     assert node.api("health")["components"]["gpu"] == "healthy"
     Api(node).store(["seen"])
     clientlib.wait_until(lambda: Api(node).read(["seen"]) and node.total("blocks") > device["blocks"], "the promotion")
+    assert node.total("open") == node.total("pinned") == 1
     metrics = node.metrics()
     assert metrics['kv_cache_gpu_memory_bytes{gpu_id="0"}'] >= len(content("seen"))
     assert 0 < metrics['kv_cache_gpu_utilization_ratio{gpu_id="0"}'] < 1

@@ -12,10 +12,12 @@ import threading
 from time import monotonic
 
 import clientlib
+import counting
 import gpulib
+import lib
 import numpy as np
 import pytest
-from clientlib import chain, wait_until
+from clientlib import MIB, chain, wait_until
 from gpulib import Memory
 from ultrakv import RequestError, UltraKVError, UnavailableError
 from ultrakv._connection import LOAD, STORE, Chain
@@ -50,6 +52,32 @@ def test_stored_pages_have_the_bytes_of_buffers_and_are_loaded_within_the_gpu(no
         wait_until(is_loaded_within_the_gpu, "the promotions")
     assert loaded(cache, keys) == blocks
     assert [memory.read(page) for page in (7, 10, 11, 13, 14)] == [EMPTY] * 5
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize(("model", "spans_layers"), [("8B", True), ("70B", False), ("MLA", False)])
+def test_each_byte_crosses_the_bus_once_in_few_calls(binary, model, spans_layers):
+    for operation, figures in counting.measure(binary, model, 150 * MIB // counting.block_bytes(model), spans_layers).items():
+        assert (figures.crossings, figures.cpu_copies, figures.kernels, figures.other_contexts) == (1, 0, 0, 0), operation
+        # A GPU's health is read once a second, in four calls.
+        assert figures.calls <= figures.bytes / (2 * MIB) + 4 * (figures.seconds + 1), operation
+
+
+@pytest.mark.simulated
+def test_pinned_memory_that_was_released_is_not_used_again(binary, memory):
+    with gpulib.start(binary, 1, bytes_max=64 * MIB, gpu_bytes_max=0) as node, node.client() as client, memory.export(client) as gpu:
+        cache, staged = client.namespace("released"), []
+        for _ in range(3):
+            keys = chain(8)
+            blocks = memory.fill(keys)
+            assert cache.store_pages(keys, gpu, range(8)) == cache.load_pages(keys, gpu, range(8, 16)) == 8
+            assert [memory.read(page) for page in range(8, 16)] == loaded(cache, keys) == blocks
+            assert cache.store(chain(60), [bytes(MIB)] * 60)
+            for size in (4 * MIB, 64 * MIB):
+                lib.output(binary, "budget", "--bytes", size, "--admin", node.admin)
+            staged.append(node.counts()["staged"])
+        # Chunks with holes are not pinned again.
+        assert node.report()["status"] == "healthy" and staged[0] < staged[-1]
 
 
 def test_without_a_budget_pages_are_loaded_from_the_host_and_decoded_on_the_gpu(binary, memory):

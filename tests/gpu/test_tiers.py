@@ -15,7 +15,7 @@ numbers = itertools.count()
 
 
 def start(binary, gpu_blocks, **settings):
-    return gpulib.start(binary, bytes_max=HOST_BLOCKS * BLOCK_BYTES, gpu_bytes_max=gpu_blocks * BLOCK_BYTES, **settings)
+    return gpulib.start(binary, bytes_max=HOST_BLOCKS * BLOCK_BYTES, gpu_bytes_max=gpu_blocks * BLOCK_BYTES, use_cuda=True, **settings)
 
 
 def stored(node, count, query=""):
@@ -46,7 +46,8 @@ def delete(node, name):
 
 def start_promotion(node, has_started):
     (name,) = stored(node, 1)
-    Api(node).read([name])
+    for _ in range(2):
+        Api(node).read([name])
     wait_until(has_started, "the promotion to start")
     return name
 
@@ -67,6 +68,22 @@ def test_a_gpu_serves_what_the_host_has_evicted_and_demotes_it_later(small):
     promoted(small, 4)
     assert (small.total("demoted"), small.total("used_bytes")) == (demoted + 4, 4 * BLOCK_BYTES)
     assert are_intact(small, names)
+
+
+def test_a_block_is_admitted_at_its_second_read_unless_the_policy_prefers_the_victim(binary):
+    with start(binary, 1, device="cuda:0", strategy="lfu") as node:
+        (once,), (hot,), (warm,), (hotter,) = (stored(node, 1) for _ in range(4))
+        for name in [once, *[hot] * 5]:
+            Api(node).read([name])
+        wait_until(lambda: node.total("promoted"), "the promotion")
+        for name in [warm] * 3:
+            Api(node).read([name])
+        # Promotions take turns, so the others were refused by then.
+        wait_until(lambda: Api(node).read([hotter]) and node.total("evicted"), "the promotion")
+        wait_until(lambda: node.total("blocks"), "its end")
+        for name in (once, hot, warm):
+            delete(node, name)
+        assert [node.total(figure) for figure in ("promoted", "blocks")] == [2, 1]
 
 
 def test_deleted_purged_and_expired_blocks_leave_the_gpu(small):
@@ -101,9 +118,11 @@ def test_a_clean_stop_writes_blocks_that_only_a_gpu_holds_to_disk(binary, tmp_pa
 
 @pytest.mark.simulated
 def test_a_block_that_is_deleted_during_a_copy_does_not_come_back(small):
-    free_bytes = small.total("free_bytes")
+    promoted(small, 1)
+    uploaded_bytes = small.counts()["uploaded"]
     with small.stalled():
-        uploaded = start_promotion(small, lambda: small.total("free_bytes") < free_bytes)
+        uploaded = start_promotion(small, lambda: small.api("stats")["cache"]["leases"])
+        assert small.counts()["uploaded"] == uploaded_bytes
         delete(small, uploaded)
     # Promotions take turns, so the stalled one has ended after these.
     promoted(small, 1)
@@ -144,12 +163,12 @@ def test_load_is_spread_and_a_lost_gpu_costs_only_its_blocks(binary):
 
 @pytest.mark.simulated
 def test_out_of_memory_shrinks_the_budget_and_loses_nothing(binary):
-    with gpulib.start(binary, 1, bytes_max=16 * MIB, gpu_bytes_max=128 * MIB) as node, node.client() as client:
+    with gpulib.start(binary, 1, bytes_max=16 * MIB, gpu_bytes_max=128 * MIB, use_cuda=True) as node, node.client() as client:
         cache, buffer = client.namespace("oom"), client.buffer(4 * MIB)
         # One more than the first allocation of 64 MiB holds.
         keys = chain(17)
         for count, key in enumerate(keys, 1):
-            assert cache.store([key], [key * (len(buffer) // len(key))]) == cache.load([key], [buffer]) == 1
+            assert cache.store([key], [key * (len(buffer) // len(key))]) == cache.load([key], [buffer]) == cache.load([key], [buffer]) == 1
             wait_until(lambda count=count: node.total("promoted") == count, "the promotion")
             node.inject("oom-0")
         assert [node.total(figure) for figure in ("out_of_memory", "limit_bytes", "demoted")] == [1, 64 * MIB, 1]
@@ -164,7 +183,7 @@ def test_gpu_used_is_true_for_a_prefix_that_a_gpu_keeps(binary):
         assert status == 200, answer
         return answer["gpu_used"]
 
-    with gpulib.start(binary) as node:
+    with gpulib.start(binary, use_cuda=True) as node:
         assert not gpu_used("one")
         wait_until(lambda: gpu_used(str(next(numbers))), "a prefix hit")
         wait_until(lambda: node.total("promoted"), "the promotion")

@@ -2,13 +2,15 @@
 //!
 //! A huge page is several times faster to touch first and to copy, but becomes resident as a whole. An arena fills from its start,
 //! so only the huge page at the end of what was written is partly unused. Huge pages are therefore requested only ahead of that
-//! point: among discarded pages, the kernel would fill the holes again.
+//! point: among discarded pages, the kernel would fill the holes again. For the same reason, a GPU pins no chunk with such holes.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use ultrakv_gpu::{HostArena, PIN_BYTES};
 
 use super::mapping::{HUGE_PAGE_BYTES, MappedSlice, Mapping, system_page_bytes};
 use super::{Device, Memory, TierError};
@@ -50,13 +52,21 @@ impl Device for HostDevice {
         if huge.is_empty() || !mapping.advise_huge(huge.clone(), true) {
             huge = 0..0;
         }
+        let (mapping, page_bytes) = (Arc::new(mapping), system_page_bytes());
+        let residency = Arc::new(Mutex::new(Residency {
+            huge,
+            ..Residency::default()
+        }));
+        let shared = (Arc::clone(&mapping), Arc::clone(&residency));
+        let may_pin = move |bytes| {
+            let (_mapping, residency) = &shared;
+            residency.lock().pin(&bytes, page_bytes)
+        };
         Ok(Arc::new(HostMemory {
-            mapping: Arc::new(mapping),
-            page_bytes: system_page_bytes(),
-            residency: Mutex::new(Residency {
-                huge,
-                ..Residency::default()
-            }),
+            pins: HostArena::new(mapping.addresses(), may_pin),
+            mapping,
+            page_bytes,
+            residency,
         }))
     }
 }
@@ -66,7 +76,8 @@ struct HostMemory {
     mapping: Arc<Mapping>,
     /// Of the operating system's pages.
     page_bytes: usize,
-    residency: Mutex<Residency>,
+    residency: Arc<Mutex<Residency>>,
+    pins: HostArena,
 }
 
 /// Which of the system's pages are resident. Asking the kernel would take time in proportion to the arena.
@@ -79,9 +90,28 @@ struct Residency {
     huge: Range<usize>,
     /// Where the last huge page that was written ends.
     huge_written: usize,
+    /// The chunks of [`PIN_BYTES`] in which pages were ever discarded.
+    discarded: BTreeSet<usize>,
 }
 
 impl Residency {
+    /// Counts a chunk as resident, unless pinning it would bring discarded pages back.
+    fn pin(&mut self, bytes: &Range<usize>, page_bytes: usize) -> bool {
+        let pages = bytes.start / page_bytes..bytes.end.div_ceil(page_bytes);
+        let is_resident = |page: usize| {
+            self.bits
+                .get(page / 64)
+                .is_some_and(|word| word & (1 << (page % 64)) != 0)
+        };
+        let may_pin =
+            !self.discarded.contains(&(bytes.start / PIN_BYTES)) || pages.clone().all(is_resident);
+        if may_pin {
+            self.huge_written = self.huge_written.max(bytes.end.min(self.huge.end));
+            self.set(pages, true);
+        }
+        may_pin
+    }
+
     fn set(&mut self, mut pages: Range<usize>, is_resident: bool) {
         if is_resident && self.bits.len() < pages.end.div_ceil(64) {
             self.bits.resize(pages.end.div_ceil(64), 0);
@@ -166,6 +196,18 @@ impl Memory for HostMemory {
         Ok(())
     }
 
+    fn lend(&self, offset: u64, len: u64) -> Result<Box<dyn AsMut<[u8]> + Send>, TierError> {
+        let range = self.mapping.range(offset, len)?;
+        if !range.is_empty() {
+            self.note_written(range);
+        }
+        Ok(Box::new(MappedSlice::new(
+            Arc::clone(&self.mapping),
+            offset,
+            len,
+        )?))
+    }
+
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError> {
         let range = self.mapping.range(offset, len)?;
         let first = range.start.next_multiple_of(self.page_bytes).min(range.end);
@@ -182,8 +224,12 @@ impl Memory for HostMemory {
             residency.huge.start = written.end;
         }
         residency.set(first / self.page_bytes..end / self.page_bytes, false);
+        residency
+            .discarded
+            .extend(first / PIN_BYTES..end.div_ceil(PIN_BYTES));
         drop(residency);
         let released = self.mapping.release(first..end);
+        self.pins.released(first..end);
         released.map_err(|source| io("madvise", source))
     }
 

@@ -69,6 +69,11 @@ impl Mapping {
         self.size_bytes
     }
 
+    pub(super) fn addresses(&self) -> Range<usize> {
+        let start = self.map.as_ptr().addr() + self.start;
+        start..start + self.map.len() - HUGE_PAGE_BYTES
+    }
+
     /// Asks for huge pages in a range, or asks for none. Those that it has stay. Returns whether the memory can have them.
     pub(super) fn advise_huge(&self, range: Range<usize>, huge: bool) -> bool {
         let advice = match huge && !self.is_file {
@@ -134,6 +139,15 @@ impl AsRef<[u8]> for MappedSlice {
         // SAFETY: the range was checked when `self` was made, and `self` keeps the mapping alive, so every byte is mapped and
         // initialised. Nobody writes to it meanwhile: claims admit either readers or one writer, and only committed pages are read.
         unsafe { std::slice::from_raw_parts(from, self.range.len()) }
+    }
+}
+
+impl AsMut<[u8]> for MappedSlice {
+    fn as_mut(&mut self) -> &mut [u8] {
+        let Mapping { map, start, .. } = &*self.mapping;
+        let to = map.as_mut_ptr().wrapping_add(start + self.range.start);
+        // SAFETY: as for reading. Only a writer, whose claim excludes all others, is given a slice that it can change.
+        unsafe { std::slice::from_raw_parts_mut(to, self.range.len()) }
     }
 }
 

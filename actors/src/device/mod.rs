@@ -121,6 +121,17 @@ pub trait Memory: Send + Sync + fmt::Debug {
         self.write(offset, &buffer)
     }
 
+    /// Bytes for a GPU to fill, if the device can hand its memory out. The caller uses them in no other way meanwhile.
+    ///
+    /// # Errors
+    /// Outside the memory, or if it cannot.
+    fn lend(&self, _offset: u64, _len: u64) -> Result<Box<dyn AsMut<[u8]> + Send>, TierError> {
+        Err(TierError::Io {
+            action: "lending memory",
+            source: std::io::ErrorKind::Unsupported.into(),
+        })
+    }
+
     /// Gives the room of these bytes back; they read as zero from now on.
     ///
     /// # Errors

@@ -178,6 +178,17 @@ impl Claim {
         Ok(extents)
     }
 
+    /// As [`Self::extents`], for a GPU to fill.
+    pub(crate) fn lend(&mut self, len: u64) -> Result<Vec<Box<dyn AsMut<[u8]> + Send>>, TierError> {
+        debug_assert!(self.exclusive, "only a writer fills pages");
+        let mut parts = Vec::with_capacity(self.pages.len());
+        self.each_piece(len, |offset, piece| {
+            parts.push(self.region.memory.lend(offset, piece)?);
+            Ok(())
+        })?;
+        Ok(parts)
+    }
+
     /// Lends `fill` up to `len` bytes from `position` on, fewer where an extent ends. It returns how many it wrote.
     pub(crate) fn write_with(
         &mut self,

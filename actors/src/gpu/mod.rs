@@ -1,7 +1,7 @@
 //! The GPU tier: one shard for each GPU, beside the host shards.
 //!
 //! ```text
-//!   host shard ── promotion on use ──► GPU shard ── device copy ──► an engine's pages
+//!   host shard ─ promotion on reuse ─► GPU shard ── device copy ──► an engine's pages
 //!        ▲                                 │
 //!        └── demotion, unless the host ◄───┘
 //!            or the disk has the block
@@ -16,9 +16,11 @@ mod open;
 mod report;
 mod shard;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_cache::{ArenaId, BlockKey};
 use ultrakv_gpu::Uuid;
@@ -34,6 +36,11 @@ use crate::{BlockLease, NodePlan};
 
 /// The bytes of all downloaded blocks that readers hold. Further reads are misses.
 const READ_BYTES_MAX: usize = 1 << 30;
+/// The keys in each generation of recent reads.
+const RECENT_KEYS_MAX: usize = 1 << 16;
+
+/// A block, and the GPU whose engine read it. Ranks that replicate a page each read it once.
+type Read = (BlockKey, Option<Uuid>);
 
 /// The GPU shards of a node; there may be none.
 #[derive(Debug)]
@@ -41,6 +48,8 @@ pub(crate) struct GpuTier {
     pub(crate) shards: Vec<Arc<GpuShard>>,
     problems: Vec<GpuProblem>,
     read_bytes: Arc<Semaphore>,
+    /// The blocks that were read lately: the young generation, and the old.
+    recent: Mutex<[BTreeSet<Read>; 2]>,
 }
 
 /// A payload that counts against [`READ_BYTES_MAX`] until its last reader is done.
@@ -59,18 +68,28 @@ impl GpuTier {
     /// The directory numbers the host shards first, then the disk, then the GPUs.
     pub(crate) fn new(gpus: Gpus, plan: &NodePlan, arenas: &Arc<Arenas>) -> Self {
         let shards = (plan.devices.len() + 1..)
-            .zip(gpus.opened)
+            .zip(gpus.selected)
             .map(|(part, gpu)| Arc::new(GpuShard::new(gpu, part, plan, Arc::clone(arenas))));
         Self {
             shards: shards.collect(),
             problems: gpus.problems,
             read_bytes: Arc::new(Semaphore::new(READ_BYTES_MAX)),
+            recent: Mutex::default(),
         }
+    }
+
+    /// Notes a read, and returns whether the block was read before.
+    pub(crate) fn is_reused(&self, read: Read) -> bool {
+        let [young, old] = &mut *self.recent.lock();
+        if young.len() == RECENT_KEYS_MAX {
+            *old = std::mem::take(young);
+        }
+        !young.insert(read) || old.contains(&read)
     }
 
     pub(crate) fn named(&self, uuid: Uuid) -> Option<&Arc<GpuShard>> {
         let mut shards = self.shards.iter();
-        shards.find(|shard| shard.gpu.info().uuid == uuid)
+        shards.find(|shard| shard.info().uuid == uuid)
     }
 
     pub(crate) fn numbered(&self, part: usize) -> Option<&Arc<GpuShard>> {

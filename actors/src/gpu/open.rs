@@ -1,7 +1,8 @@
-//! Finds and opens the GPUs that the settings select.
+//! Finds the GPUs that the settings select, and opens each when it is first needed: a context takes memory from the engine.
 
-use futures::future::join_all;
+use parking_lot::Mutex;
 use serde::Serialize;
+use tokio::sync::OnceCell;
 use ultrakv_config::{CacheSettings, Devices};
 use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
 
@@ -20,15 +21,69 @@ pub struct GpuProblem {
     pub is_warning: bool,
 }
 
+/// A GPU that the node may use.
+#[derive(Debug)]
+pub(crate) struct SelectedGpu {
+    pub(crate) info: GpuInfo,
+    pub(super) budget: u64,
+    pin_memory: bool,
+    is_exclusive: bool,
+    /// Whether the settings ask for it. Otherwise only an engine on it makes the node open it.
+    is_asked: bool,
+    opened: OnceCell<Gpu>,
+    /// Why the last attempt to open it failed.
+    pub(super) problem: Mutex<Option<GpuProblem>>,
+}
+
+impl SelectedGpu {
+    pub(crate) fn get(&self) -> Option<&Gpu> {
+        self.opened.get()
+    }
+
+    /// Whether it is open, or may be opened for blocks alone.
+    pub(crate) fn takes_blocks(&self) -> bool {
+        self.get().is_some() || self.is_asked && !self.is_exclusive && self.problem.lock().is_none()
+    }
+
+    /// Opens and tests it, unless it is open. A failure is tried again at the next call.
+    pub(crate) async fn open(&self) -> Result<&Gpu, GpuProblem> {
+        let (gpu, budget) = (self.info.uuid, self.budget);
+        let open = async || {
+            let opened = Gpu::open(self.info.clone(), budget, self.pin_memory).await;
+            let opened = opened.map_err(|why| {
+                let problem = problem(&why, format!("{gpu}: {why}"), true);
+                let hint = "in exclusive-process mode only the engine has a context; start MPS, or set the connector's gpu_ipc to false";
+                match self.is_exclusive {
+                    true => GpuProblem { hint, ..problem },
+                    false => problem,
+                }
+            });
+            let before =
+                std::mem::replace(&mut *self.problem.lock(), opened.as_ref().err().cloned());
+            match &opened {
+                Ok(_) => tracing::info!(%gpu, name = %self.info.name, budget, "using a GPU"),
+                Err(GpuProblem {
+                    code, detail, hint, ..
+                }) if before.is_none() => {
+                    tracing::warn!(code, detail, hint, "a GPU cannot be used");
+                }
+                Err(_) => {}
+            }
+            opened
+        };
+        self.opened.get_or_try_init(open).await
+    }
+}
+
 /// The GPUs that a node starts with.
 #[derive(Debug, Default)]
 pub struct Gpus {
-    pub(super) opened: Vec<Gpu>,
+    pub(super) selected: Vec<SelectedGpu>,
     pub(super) problems: Vec<GpuProblem>,
 }
 
 impl Gpus {
-    /// Opens and tests the selected GPUs. What fails becomes a problem, and the node runs without it.
+    /// Finds the selected GPUs, and creates no context. What fails becomes a problem, and the node runs without it.
     pub async fn open(settings: &CacheSettings) -> Self {
         let device = settings.device.to_ascii_lowercase();
         let is_asked = settings.use_cuda == Some(true) || device != "auto";
@@ -56,39 +111,32 @@ impl Gpus {
                 is_warning: true,
             });
         }
-        let (budget, pin_memory) = (settings.gpu_bytes_max, settings.pin_memory);
-        let mut opening = Vec::new();
-        for info in &selected {
-            opening.push(Gpu::open(info.clone(), budget, pin_memory));
+        let select = |info| SelectedGpu {
+            is_exclusive: ultrakv_gpu::is_exclusive(&info),
+            info,
+            budget: settings.gpu_bytes_max,
+            pin_memory: settings.pin_memory,
+            is_asked,
+            opened: OnceCell::new(),
+            problem: Mutex::default(),
+        };
+        Self {
+            selected: selected.into_iter().map(select).collect(),
+            problems: Vec::new(),
         }
-        let outcomes = join_all(opening).await;
-        let mut gpus = Self::default();
-        for (info, outcome) in selected.iter().zip(outcomes) {
-            match outcome {
-                Ok(gpu) => {
-                    tracing::info!(gpu = %info.uuid, name = %info.name, budget, "using a GPU");
-                    gpus.opened.push(gpu);
-                }
-                Err(why) => {
-                    let detail = format!("{}: {why}", info.uuid);
-                    gpus.problems.push(problem(&why, detail, true));
-                }
-            }
-        }
-        gpus
     }
 
     fn none(problem: GpuProblem) -> Self {
         Self {
-            opened: Vec::new(),
+            selected: Vec::new(),
             problems: vec![problem],
         }
     }
 
-    /// How many were opened.
+    /// How many were selected.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.opened.len()
+        self.selected.len()
     }
 
     /// Why others were not.
@@ -115,5 +163,7 @@ fn problem(why: &Unavailable, detail: String, is_asked: bool) -> GpuProblem {
 fn selects(device: &str, info: &GpuInfo) -> bool {
     matches!(device, "auto" | "cuda")
         || device == format!("cuda:{}", info.ordinal)
-        || device.eq_ignore_ascii_case(&info.uuid.to_string())
+        || device
+            .replacen("mig-", "gpu-", 1)
+            .eq_ignore_ascii_case(&info.uuid.to_string())
 }

@@ -28,13 +28,15 @@ pub struct GpuShardReport {
     pub name: String,
     /// `ready` or `lost`.
     pub status: &'static str,
-    /// Why it is lost.
+    /// Why it is lost, or failed to open.
     pub error: Option<String>,
+    /// Whether the node has needed it yet, and has a context on it.
+    pub open: bool,
     /// Whether copies go through pinned host memory.
     pub pinned: bool,
     /// The memory of the device.
     pub total_bytes: u64,
-    /// The part of it that no process has allocated.
+    /// The part of it that no process has allocated; 0 until it is open.
     pub free_bytes: u64,
     /// The shard's budget.
     pub limit_bytes: u64,
@@ -59,17 +61,23 @@ pub struct GpuShardReport {
 impl GpuTier {
     pub(crate) fn report(&self) -> GpuReport {
         let devices: Vec<_> = self.shards.iter().map(|shard| shard.report()).collect();
+        let mut problems = self.problems.clone();
+        problems.extend(
+            self.shards
+                .iter()
+                .filter_map(|it| it.gpu.problem.lock().clone()),
+        );
         let is_lost = devices.iter().any(|device| device.error.is_some());
         let status = if devices.is_empty() {
             "absent"
-        } else if is_lost || !self.problems.is_empty() {
+        } else if is_lost || !problems.is_empty() {
             "unhealthy"
         } else {
             "healthy"
         };
         GpuReport {
             status,
-            problems: self.problems.clone(),
+            problems,
             devices,
         }
     }

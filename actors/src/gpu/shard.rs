@@ -9,10 +9,11 @@ use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::Semaphore;
 use ultrakv_cache::{BlockHeader, BlockKey, Checksum};
-use ultrakv_gpu::Gpu;
+use ultrakv_gpu::{Gpu, GpuError, GpuInfo, PAGE_BYTES};
 
 use super::actor::{GpuMsg, Promotion};
 use super::index::{GpuBlock, Index};
+use super::open::SelectedGpu;
 use super::report::GpuShardReport;
 use crate::clock::Clock;
 use crate::shard::Arenas;
@@ -23,7 +24,7 @@ const PROMOTIONS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct GpuShard {
-    pub(crate) gpu: Gpu,
+    pub(crate) gpu: SelectedGpu,
     /// Its number in the directory.
     pub(crate) part: usize,
     pub(crate) clock: Clock,
@@ -37,7 +38,7 @@ pub(crate) struct GpuShard {
 }
 
 impl GpuShard {
-    pub(super) fn new(gpu: Gpu, part: usize, plan: &NodePlan, arenas: Arc<Arenas>) -> Self {
+    pub(super) fn new(gpu: SelectedGpu, part: usize, plan: &NodePlan, arenas: Arc<Arenas>) -> Self {
         Self {
             gpu,
             part,
@@ -63,9 +64,19 @@ impl GpuShard {
         self.actor.store(Some(Arc::new(actor)));
     }
 
+    pub(crate) const fn info(&self) -> &GpuInfo {
+        &self.gpu.info
+    }
+
+    pub(crate) fn loss(&self) -> Option<GpuError> {
+        self.gpu.get()?.loss()
+    }
+
     /// The bytes that it may hold; 0 once the GPU is lost.
     pub(crate) fn budget(&self) -> u64 {
-        self.gpu.loss().map_or_else(|| self.gpu.budget(), |_| 0)
+        let planned = self.gpu.budget - self.gpu.budget % PAGE_BYTES;
+        let budget = self.gpu.get().map_or(planned, Gpu::budget);
+        self.loss().map_or(budget, |_| 0)
     }
 
     pub(crate) fn find(&self, key: &BlockKey) -> Option<GpuBlock> {
@@ -162,7 +173,7 @@ impl GpuShard {
 
     /// The block's verified payload. A damaged block is removed.
     pub(crate) async fn download(&self, block: &GpuBlock) -> Option<Bytes> {
-        let Ok(payload) = self.gpu.download(block.buffer.place()).await else {
+        let Ok(payload) = block.buffer.gpu().download(block.buffer.place()).await else {
             self.withdraw_if_lost();
             return None;
         };
@@ -176,12 +187,12 @@ impl GpuShard {
 
     /// Turns the blocks of a lost GPU into misses.
     pub(super) fn withdraw_if_lost(&self) {
-        let Some(error) = self.gpu.loss() else {
+        let Some(error) = self.loss() else {
             return;
         };
         let blocks = self.remove_where(|_| true);
         if !self.is_withdrawn.swap(true, Ordering::SeqCst) {
-            let gpu = self.gpu.info().uuid;
+            let gpu = self.info().uuid;
             tracing::error!(%gpu, %error, blocks, "a GPU is lost; the node does not use it until it restarts");
         }
     }
@@ -212,18 +223,21 @@ impl GpuShard {
     }
 
     pub(super) fn report(&self) -> GpuShardReport {
-        let (info, counts) = (self.gpu.info(), self.counts.lock().clone());
-        let (error, limit_bytes) = (self.gpu.loss(), self.budget());
+        let (info, counts) = (self.info(), self.counts.lock().clone());
+        let problem = self.gpu.problem.lock().clone().map(|it| it.detail);
+        let error = self.loss().map(|it| it.to_string()).or(problem);
+        let limit_bytes = error.as_ref().map_or_else(|| self.budget(), |_| 0);
         let index = self.index.lock();
         GpuShardReport {
             ordinal: info.ordinal,
             uuid: info.uuid.to_string(),
             name: info.name.clone(),
             status: if error.is_some() { "lost" } else { "ready" },
-            error: error.map(|error| error.to_string()),
-            pinned: self.gpu.is_pinned(),
+            error,
+            open: self.gpu.get().is_some(),
+            pinned: self.gpu.get().is_some_and(Gpu::is_pinned),
             total_bytes: info.total_bytes,
-            free_bytes: self.gpu.free_bytes(),
+            free_bytes: self.gpu.get().map_or(0, Gpu::free_bytes),
             limit_bytes,
             used_bytes: index.bytes,
             blocks: u64::try_from(index.len()).unwrap_or(u64::MAX),

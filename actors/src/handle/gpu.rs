@@ -9,7 +9,7 @@ use ultrakv_gpu::{Buffer, Gpu, GpuError, PAGE_BYTES, Place, Uuid};
 
 use super::{Admission, BlockPut, CacheHandle, Stored};
 use crate::clock::Deadline;
-use crate::gpu::{GpuBlock, GpuReport, GpuShard, Promotion};
+use crate::gpu::{GpuBlock, GpuProblem, GpuReport, GpuShard, Promotion};
 use crate::placement::Placement;
 use crate::shard::{Condition, ShardMsg};
 use crate::{Disk, Domain, RequestError};
@@ -32,11 +32,26 @@ impl CacheHandle {
     #[must_use]
     pub fn gpus(&self) -> Vec<Gpu> {
         let shards = self.inner.gpus.shards.iter();
-        shards.map(|shard| shard.gpu.clone()).collect()
+        shards
+            .filter_map(|shard| shard.gpu.get().cloned())
+            .collect()
     }
 
-    /// Counts a use of these blocks on the GPUs, and copies those that they lack from host memory in the background. The target is
-    /// `gpu`; without one, runs are spread over the GPUs by their budgets.
+    /// The GPUs that this node has opened or may open, without lost ones.
+    #[must_use]
+    pub fn usable_gpus(&self) -> Vec<Uuid> {
+        let shards = self.inner.gpus.shards.iter();
+        let usable = shards.filter(|shard| shard.loss().is_none());
+        usable.map(|shard| shard.info().uuid).collect()
+    }
+
+    /// Opens a GPU for an engine that runs on it. `None` if the node does not use it.
+    pub async fn open_gpu(&self, gpu: Uuid) -> Option<Result<Gpu, GpuProblem>> {
+        Some(self.inner.gpus.named(gpu)?.gpu.open().await.cloned())
+    }
+
+    /// Counts a read of these blocks, and copies those that were read before from host memory to a GPU in the background. The target
+    /// is `gpu`; without one, runs are spread over the GPUs by their budgets.
     pub fn promote_to_gpu<'a>(
         &self,
         domain: &Domain,
@@ -47,7 +62,9 @@ impl CacheHandle {
             return;
         }
         let mut shards: Vec<&Arc<GpuShard>> = self.inner.gpus.shards.iter().collect();
-        shards.retain(|shard| gpu.is_none_or(|uuid| uuid == shard.gpu.info().uuid));
+        shards.retain(|shard| {
+            shard.gpu.takes_blocks() && gpu.is_none_or(|uuid| uuid == shard.info().uuid)
+        });
         let pages = shards.iter().map(|shard| shard.budget() / PAGE_BYTES);
         let weights: Vec<u32> = pages
             .map(|pages| u32::try_from(pages).unwrap_or(u32::MAX))
@@ -59,6 +76,7 @@ impl CacheHandle {
         let mut lists: Vec<Vec<BlockAddress>> = vec![Vec::new(); shards.len()];
         for address in addresses {
             if !shards.iter().any(|shard| shard.touch(&address.key))
+                && self.inner.gpus.is_reused((address.key, gpu))
                 && let Some(list) = lists.get_mut(placement.run(&address.run))
                 && list.len() < PROMOTION_BLOCKS_MAX
             {
@@ -99,18 +117,22 @@ impl CacheHandle {
         let Some(block) = block else {
             return Ok(false);
         };
-        shard.gpu.copy(block.buffer.place(), to).await?;
+        block.buffer.gpu().copy(block.buffer.place(), to).await?;
         shard.count(|counts| counts.hits += 1);
         Ok(true)
     }
 
-    /// Promotes blocks in order. It stops at the budget, because further blocks would evict the first ones.
+    /// Promotes blocks in order. It stops at the budget, because further blocks would evict the first ones, and at a block that the
+    /// host's policy values less than the one that it would evict.
     pub(crate) async fn upload_all(
         &self,
         shard: &GpuShard,
         domain: &Domain,
         addresses: &[BlockAddress],
     ) {
+        if !shard.gpu.takes_blocks() || shard.gpu.open().await.is_err() {
+            return;
+        }
         let mut left = shard.budget();
         for address in addresses {
             if left > 0 && !shard.touch(&address.key) {
@@ -137,6 +159,17 @@ impl CacheHandle {
         let rest = left.checked_sub(header.payload_bytes.next_multiple_of(PAGE_BYTES));
         *left = rest.unwrap_or(0);
         rest?;
+        if let Some(victim) = shard.victim(header.payload_bytes) {
+            let score = async |key| {
+                let standing = self.ask_blocks(key, deadline, ShardMsg::Explain).await;
+                Some(standing.ok()??.explanation.score)
+            };
+            // A victim that the host has evicted has no score.
+            if score(victim.address.key).await > score(key).await {
+                *left = 0;
+                return None;
+            }
+        }
         let listed = self.ask_blocks(key, deadline, ShardMsg::Describe).await;
         let (listed, _) = listed.ok()??;
         // A copy from the GPU to an engine cannot be verified, so its source is.
@@ -145,7 +178,11 @@ impl CacheHandle {
         }
         let buffer = self.allocate(shard, header.payload_bytes).await?;
         let expires = lease.ttl_ms.map(|ms| now.add_ms(ms));
-        shard.gpu.upload(lease.extents, buffer.place()).await.ok()?;
+        buffer
+            .gpu()
+            .upload(lease.extents, buffer.place())
+            .await
+            .ok()?;
         let block = GpuBlock {
             part: shard.part,
             address,
@@ -176,12 +213,12 @@ impl CacheHandle {
                     counts.demoted += u64::from(is_demoted);
                 });
             }
-            let allocated = shard.gpu.allocate(bytes).await;
+            let allocated = shard.gpu.get()?.allocate(bytes).await;
             if !matches!(allocated, Err(GpuError::OutOfMemory)) {
                 return allocated.ok();
             }
             shard.count(|counts| counts.out_of_memory += 1);
-            let (gpu, budget) = (shard.gpu.info().uuid, shard.budget());
+            let (gpu, budget) = (shard.info().uuid, shard.budget());
             tracing::warn!(%gpu, budget, "a GPU is out of memory; its budget shrinks to what it holds");
         }
         None

@@ -30,7 +30,7 @@ pub(crate) use disk::DiskTier;
 pub(crate) use gate::{Gate, Permit};
 pub use policy::NEXT_MAX;
 pub use put::{Admission, BlockPut, PutError, Stored};
-pub use writer::BlockWriter;
+pub use writer::{BlockWriter, LentPages};
 
 use crate::RequestError;
 use crate::clock::Deadline;

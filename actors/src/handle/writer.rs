@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use metrics::Histogram;
 use ultrakv_cache::{Checksum, PutRefusal};
+use ultrakv_gpu::Target;
 
 use super::gate::Permit;
 use super::put::Link;
@@ -28,6 +29,36 @@ pub struct BlockWriter {
     pub(super) timer: Option<(Stopwatch, Histogram)>,
     pub(super) link: Option<Link>,
     pub(super) condition: Condition,
+}
+
+/// A writer's pages, while a GPU fills them.
+pub struct LentPages {
+    parts: Vec<Box<dyn AsMut<[u8]> + Send>>,
+    writer: Box<BlockWriter>,
+}
+
+impl Target for LentPages {
+    fn parts(&mut self) -> Vec<&mut [u8]> {
+        self.parts.parts()
+    }
+}
+
+impl LentPages {
+    /// Takes what the pages hold now as the block.
+    pub async fn filled(self) -> Box<BlockWriter> {
+        let Self {
+            mut parts,
+            mut writer,
+        } = self;
+        for part in parts.parts() {
+            for chunk in part.chunks(Checksum::CHUNK_BYTES) {
+                writer.checksum.update(chunk);
+                tokio::task::consume_budget().await;
+            }
+        }
+        writer.written_bytes = writer.payload_bytes;
+        writer
+    }
 }
 
 impl BlockWriter {
@@ -88,6 +119,18 @@ impl BlockWriter {
                 &mut fill_and_hash,
             )
             .inspect_err(|error| self.shard.tier_failed("failed to write a block", error))
+    }
+
+    /// Lends all pages of a block of which nothing is written yet.
+    ///
+    /// # Errors
+    /// When the device cannot hand its memory out.
+    pub fn lend(mut self: Box<Self>) -> Result<LentPages, TierError> {
+        let parts = self.reservation.pages().lend(self.payload_bytes)?;
+        Ok(LentPages {
+            parts,
+            writer: self,
+        })
     }
 
     /// Gives the pages back, and returns a copy of the bytes written so far.

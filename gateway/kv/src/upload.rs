@@ -4,6 +4,8 @@
 //! of the budget at a time. A sender that slows down is moved to the heap, where it costs what it has really sent and holds up
 //! no other. Blocks that need a codec or belong to another node are collected on the heap from the start.
 
+mod gpu;
+
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -189,7 +191,7 @@ impl<'a> Upload<'a> {
         Ok(Self { ack, ..upload })
     }
 
-    /// Finds room for the leading blocks of a run of a chain, which has at most [`STRIDE_BYTES`] or one block. See [`Self::len`].
+    /// Finds room for the leading blocks of a run of a chain. See [`Self::len`].
     pub(crate) async fn begin_run(
         (state, domain): (&'a KvState, &'a Domain),
         writer: &ChainWriter,

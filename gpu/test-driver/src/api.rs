@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use crate::control::Control;
 use crate::driver::{Device, Work};
-use crate::host::Host;
+use crate::host::{Host, Origin, unpin};
 use crate::launch::Launch;
-use crate::memory::Handle;
-use crate::{Result, Status, ptx, require};
+use crate::ledger::Count;
+use crate::memory::{FIRST_ADDRESS, Handle};
+use crate::{Result, Status, narrow, ptx, require};
 
 static DEVICES: OnceLock<Result<Vec<Mutex<Device>>>> = OnceLock::new();
 
@@ -21,6 +22,8 @@ thread_local! {
 
 const NAME: &[u8] = b"UltraKV test GPU\0";
 const POINTER_ATTRIBUTE_DEVICE_ORDINAL: u32 = 9;
+const DEVICE_ATTRIBUTE_COMPUTE_MODE: u32 = 20;
+const COMPUTE_MODE_EXCLUSIVE_PROCESS: i32 = 3;
 
 type Out<'a, T> = Option<&'a mut T>;
 
@@ -45,8 +48,11 @@ fn current(act: impl FnOnce(&mut Device) -> Result) -> Result {
     let context = CONTEXTS.with_borrow(|stack| stack.last().copied());
     on(context.ok_or(Status::INVALID_CONTEXT)? - 1, |device| {
         require(device.retained > 0, Status::INVALID_CONTEXT)?;
+        device.ledger.add(Count::Calls, 1);
         device.check()?;
-        act(device)
+        let outcome = act(device);
+        device.publish();
+        outcome
     })
 }
 
@@ -65,6 +71,21 @@ fn now(work: Work) -> Result {
 
 fn later(stream: usize, work: Work) -> Result {
     current(|device| device.enqueue(stream, work))
+}
+
+/// A copy whose direction follows from its addresses.
+///
+/// # Safety
+/// The caller keeps its host memory until the copy is done.
+unsafe fn copy(to: u64, from: u64, len: usize) -> Result<Work> {
+    // SAFETY: as promised.
+    let host = |address| unsafe { Host::new(narrow(address), len) };
+    match [from, to].map(|address| address >= FIRST_ADDRESS) {
+        [true, true] => Ok(Work::Copy { from, to, len }),
+        [true, false] => Ok(Work::Download(from, host(to))),
+        [false, true] => Ok(Work::Upload(host(from), to)),
+        [false, false] => Err(Status::NOT_SUPPORTED),
+    }
 }
 
 /// Exports functions whose bodies give a [`Result`]. Their callers must keep the rules of the CUDA driver API.
@@ -114,17 +135,21 @@ export! {
     fn cuDeviceTotalMem_v2(bytes: Out<'_, u64>, ordinal: i32) {
         on(ordinal, |device| put(bytes, device.control.device_bytes))
     }
+    fn cuDeviceGetAttribute(value: Out<'_, i32>, attribute: u32, ordinal: i32) {
+        require(attribute == DEVICE_ATTRIBUTE_COMPUTE_MODE, Status::NOT_SUPPORTED)?;
+        on(ordinal, |device| put(value, i32::from(device.injects("exclusive")) * COMPUTE_MODE_EXCLUSIVE_PROCESS))
+    }
 
     fn cuDevicePrimaryCtxRetain(context: Out<'_, usize>, ordinal: i32) {
         on(ordinal, |device| {
-            device.check()?;
-            device.retained += 1;
+            device.retain()?;
             put(context, usize::from(device.ordinal) + 1)
         })
     }
     fn cuDevicePrimaryCtxRelease_v2(ordinal: i32) {
         on(ordinal, |device| {
             device.retained = device.retained.checked_sub(1).ok_or(Status::INVALID_CONTEXT)?;
+            device.publish();
             Ok(())
         })
     }
@@ -179,6 +204,8 @@ export! {
             require(!device.injects("no-pin"), Status::OUT_OF_MEMORY)?;
             let mut memory = vec![0xa5; len];
             let start = memory.as_mut_ptr().expose_provenance();
+            // SAFETY: its bytes are not accessed.
+            unsafe { Host::new(start, len) }.pin(Origin::Allocated)?;
             device.pinned.insert(start, memory);
             put(address, start)
         })
@@ -186,8 +213,21 @@ export! {
     fn cuMemFreeHost(address: usize) {
         current(|device| {
             device.synchronize()?;
+            unpin(address)?;
             device.pinned.remove(&address).map(drop).ok_or(Status::INVALID_VALUE)
         })
+    }
+    fn cuMemHostRegister_v2(address: usize, len: usize, flags: u32) {
+        current(|device| {
+            // Only memory that all contexts can use.
+            require(flags == 1, Status::NOT_SUPPORTED)?;
+            require(!device.injects("no-pin"), Status::OUT_OF_MEMORY)?;
+            // SAFETY: its bytes are not accessed.
+            unsafe { Host::new(address, len) }.pin(Origin::Registered)
+        })
+    }
+    fn cuMemHostUnregister(address: usize) {
+        current(|_| unpin(address))
     }
 
     fn cuIpcGetMemHandle(handle: Out<'_, Handle>, address: u64) {
@@ -212,16 +252,29 @@ export! {
         // SAFETY: the caller's buffer has `len` bytes.
         now(Work::Download(from, unsafe { Host::new(to, len) }))
     }
-    fn cuMemcpyHtoDAsync_v2(to: u64, from: usize, len: usize, stream: usize) {
+    fn cuMemcpyAsync(to: u64, from: u64, len: usize, stream: usize) {
         // SAFETY: the caller keeps its buffer until the copy is done.
-        later(stream, Work::Upload(unsafe { Host::new(from, len) }, to))
+        later(stream, unsafe { copy(to, from, len) }?)
     }
-    fn cuMemcpyDtoHAsync_v2(to: usize, from: u64, len: usize, stream: usize) {
-        // SAFETY: the caller keeps its buffer until the copy is done.
-        later(stream, Work::Download(from, unsafe { Host::new(to, len) }))
-    }
-    fn cuMemcpyDtoDAsync_v2(to: u64, from: u64, len: usize, stream: usize) {
-        later(stream, Work::Copy { from, to, len })
+    fn cuMemcpyBatchAsync(
+        to: *const u64, from: *const u64, sizes: *const usize, count: usize, attributes: Option<&[u32; 6]>,
+        first: Option<&usize>, attribute_count: usize, failed: Out<'_, usize>, stream: usize
+    ) {
+        // Only sources that are read in stream order.
+        require((attributes, first, attribute_count) == (Some(&[1, 0, 0, 0, 0, 0]), Some(&0), 1), Status::NOT_SUPPORTED)?;
+        require(count > 0 && failed.is_some(), Status::INVALID_VALUE)?;
+        // SAFETY: the caller's arrays have `count` elements.
+        let [to, from] = [to, from].map(|addresses| unsafe { std::slice::from_raw_parts(addresses, count) });
+        // SAFETY: as above.
+        let sizes = unsafe { std::slice::from_raw_parts(sizes, count) };
+        current(|device| {
+            require(!device.injects("no-batch"), Status::NOT_SUPPORTED)?;
+            // A batch has no order.
+            to.iter().zip(from).zip(sizes).rev().try_for_each(|((to, from), len)| {
+                // SAFETY: the caller keeps its buffers until the copies are done.
+                device.enqueue(stream, unsafe { copy(*to, *from, *len) }?)
+            })
+        })
     }
 
     fn cuStreamCreate(stream: Out<'_, usize>, flags: u32) {

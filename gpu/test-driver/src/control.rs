@@ -8,7 +8,7 @@ use crate::{Result, Status};
 pub(crate) struct Control {
     pub(crate) devices: u8,
     pub(crate) device_bytes: u64,
-    folder: Option<PathBuf>,
+    pub(crate) folder: Option<PathBuf>,
 }
 
 impl Control {

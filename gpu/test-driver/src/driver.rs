@@ -7,11 +7,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::control::Control;
-use crate::host::Host;
+use crate::host::{Host, Origin};
 use crate::launch::Launch;
+use crate::ledger::{Count, Ledger};
 use crate::memory::Memory;
 use crate::ptx::Kernel;
 use crate::{Result, Status, require};
+
+/// The device memory that a context takes.
+const CONTEXT_BYTES: u64 = 256 << 20;
 
 pub(crate) enum Work {
     Upload(Host, u64),
@@ -33,6 +37,7 @@ pub(crate) struct Device {
     pub(crate) ordinal: u8,
     pub(crate) control: Arc<Control>,
     pub(crate) retained: usize,
+    pub(crate) ledger: Ledger,
     pub(crate) memory: Memory,
     pub(crate) modules: BTreeMap<usize, Vec<Arc<Kernel>>>,
     pub(crate) functions: BTreeMap<usize, Arc<Kernel>>,
@@ -48,6 +53,7 @@ impl Device {
     pub(crate) fn new(ordinal: u8, control: Arc<Control>) -> Self {
         Self {
             ordinal,
+            ledger: Ledger::new(control.folder.clone(), ordinal),
             control,
             retained: 0,
             memory: Memory::new(ordinal),
@@ -78,7 +84,30 @@ impl Device {
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.control.device_bytes - self.memory.used()
+        let used = self.own_bytes() + self.ledger.others_memory();
+        self.control.device_bytes.saturating_sub(used)
+    }
+
+    fn own_bytes(&self) -> u64 {
+        u64::from(self.retained > 0) * (CONTEXT_BYTES + self.memory.used())
+    }
+
+    /// Shows other processes what this one uses.
+    pub(crate) fn publish(&mut self) {
+        let bytes = self.own_bytes();
+        self.ledger.update(Count::Memory, |_| bytes);
+    }
+
+    pub(crate) fn retain(&mut self) -> Result {
+        self.check()?;
+        if self.retained == 0 {
+            let is_taken = self.injects("exclusive") && self.ledger.others_memory() > 0;
+            require(!is_taken, Status::DEVICE_UNAVAILABLE)?;
+            require(self.free_bytes() >= CONTEXT_BYTES, Status::OUT_OF_MEMORY)?;
+        }
+        self.retained += 1;
+        self.publish();
+        Ok(())
     }
 
     pub(crate) fn create_stream(&mut self) -> usize {
@@ -118,10 +147,7 @@ impl Device {
     pub(crate) fn validate(&mut self, work: &Work) -> Result {
         let (ranges, len) = match *work {
             Work::Upload(host, address) | Work::Download(address, host) => {
-                if let Some((base, pinned)) = self.pinned.range(..=host.address).next_back() {
-                    let room = pinned.len().saturating_sub(host.address - base);
-                    require(room == 0 || room >= host.len, Status::INVALID_VALUE)?;
-                }
+                host.origin()?;
                 ([address; 2], host.len)
             }
             Work::Copy { from, to, len } => ([from, to], len),
@@ -179,10 +205,24 @@ impl Device {
         self.sticky.map_or(Ok(true), Err)
     }
 
+    fn count_copy(&mut self, direction: Count, host: Host) -> Result {
+        self.ledger.add(direction, host.len);
+        match host.origin()? {
+            Origin::Allocated => self.ledger.add(Count::Staged, host.len),
+            Origin::Pageable => self.ledger.add(Count::Pageable, host.len),
+            Origin::Registered => {}
+        }
+        Ok(())
+    }
+
     pub(crate) fn run(&mut self, work: Work) -> Result {
         match work {
-            Work::Upload(host, address) => self.memory.write(address, host.bytes()),
+            Work::Upload(host, address) => {
+                self.count_copy(Count::Uploaded, host)?;
+                self.memory.write(address, host.bytes())
+            }
             Work::Download(address, mut host) => {
+                self.count_copy(Count::Downloaded, host)?;
                 self.memory.read(address, host.bytes_mut())?;
                 if let Some(first) = host.bytes_mut().first_mut() {
                     *first ^= u8::from(self.injects("corrupt"));
@@ -194,7 +234,10 @@ impl Device {
                 self.memory.range(to, len)?.copy_from_slice(&bytes);
                 Ok(())
             }
-            Work::Launch(launch) => launch.run(&mut self.memory),
+            Work::Launch(launch) => {
+                self.ledger.add(Count::Kernels, 1);
+                launch.run(&mut self.memory)
+            }
             Work::Record(event) => {
                 if let Ok(event) = self.event(event) {
                     event.pending = None;

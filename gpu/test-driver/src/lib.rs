@@ -8,6 +8,7 @@ mod control;
 mod driver;
 mod host;
 mod launch;
+mod ledger;
 mod memory;
 mod ptx;
 
@@ -22,6 +23,7 @@ impl Status {
     const OUT_OF_MEMORY: Self = Self(2);
     const NOT_INITIALIZED: Self = Self(3);
     const STUB_LIBRARY: Self = Self(34);
+    const DEVICE_UNAVAILABLE: Self = Self(46);
     const NO_DEVICE: Self = Self(100);
     const INVALID_DEVICE: Self = Self(101);
     const INVALID_CONTEXT: Self = Self(201);
@@ -31,6 +33,7 @@ impl Status {
     const NOT_READY: Self = Self(600);
     const ILLEGAL_ADDRESS: Self = Self(700);
     const LAUNCH_TIMEOUT: Self = Self(702);
+    const ALREADY_REGISTERED: Self = Self(712);
     const MISALIGNED_ADDRESS: Self = Self(716);
     const LAUNCH_FAILED: Self = Self(719);
     const NOT_SUPPORTED: Self = Self(801);

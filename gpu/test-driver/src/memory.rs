@@ -17,6 +17,9 @@ const MASK: u8 = 0xa5;
 /// Unmapped addresses between allocations, in which an overrun ends.
 const GAP: u64 = 2 << 20;
 
+/// Beyond the addresses of a process: touching one from the host crashes.
+pub(crate) const FIRST_ADDRESS: u64 = 0x00d0_0000_0000_0000;
+
 /// `CUipcMemHandle`: process, file descriptor, inode and device.
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -40,8 +43,7 @@ impl Memory {
         Self {
             device,
             allocations: BTreeMap::new(),
-            // Beyond the addresses of a process: touching one from the host crashes.
-            next: 0x00d0_0000_0000_0000 + (u64::from(device) << 44),
+            next: FIRST_ADDRESS + (u64::from(device) << 44),
         }
     }
 

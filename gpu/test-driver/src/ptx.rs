@@ -1,6 +1,6 @@
 //! Parses the subset of PTX that UltraKV's kernels compile to, and refuses the rest.
 //!
-//! Every operand becomes a register: constants, parameters and the addresses of shared variables are registers with initial values.
+//! Every operand becomes a register: constants and parameters are registers with initial values.
 //! A value is kept zero-extended to 64 bits.
 
 #![expect(
@@ -28,7 +28,6 @@ type Function = fn(u64, u64, u64) -> u64;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Access {
-    pub(crate) is_shared: bool,
     /// Bytes of one element.
     pub(crate) width: usize,
     pub(crate) lanes: usize,
@@ -41,9 +40,7 @@ pub(crate) enum Operation {
     Compute(Function),
     Load(Access),
     Store(Access),
-    AtomicMax(Access),
     Branch(usize),
-    Barrier,
     Return,
 }
 
@@ -61,7 +58,6 @@ pub(crate) struct Kernel {
     /// The register and the size of each.
     pub(crate) parameters: Vec<(usize, usize)>,
     pub(crate) registers: Vec<u64>,
-    pub(crate) shared_bytes: usize,
     pub(crate) code: Vec<Instruction>,
 }
 
@@ -108,10 +104,6 @@ impl<'a> Parser<'a> {
                     let (register, size) =
                         (self.define(name, 0), if size == ".u32" { 4 } else { 8 });
                     self.kernel.parameters.push((register, size));
-                }
-                [".shared", ".align", "4", ".u32", name] => {
-                    self.define(name, self.kernel.shared_bytes as u64);
-                    self.kernel.shared_bytes += 4;
                 }
                 [label] if label.ends_with(':') => {
                     self.labels
@@ -177,7 +169,6 @@ impl<'a> Parser<'a> {
         }
         let operation = match (name, address) {
             ("bra" | "bra.uni", None) => Operation::Branch(target?),
-            ("bar.sync", None) if line.ends_with("\t0") => Operation::Barrier,
             ("ret", None) => Operation::Return,
             (_, None) => Operation::Compute(integer(name).or(float(name)).or(comparison(name))?),
             (_, Some(address)) => access(name, address)?,
@@ -201,16 +192,14 @@ fn access(name: &str, (base, offset): (usize, u64)) -> Option<Operation> {
         _ => return None,
     };
     let access = Access {
-        is_shared: name.contains(".shared"),
         width,
         lanes,
         base,
         offset,
     };
     match name {
-        "ld" | "ld.global" | "ld.shared" => Some(Operation::Load(access)),
-        "st" | "st.global" | "st.shared" => Some(Operation::Store(access)),
-        "atom.shared.max" if element == "u32" => Some(Operation::AtomicMax(access)),
+        "ld" | "ld.global" => Some(Operation::Load(access)),
+        "st" | "st.global" => Some(Operation::Store(access)),
         _ => None,
     }
 }
@@ -244,18 +233,12 @@ fn integer(name: &str) -> Option<Function> {
         "mul.wide.u32" => |a, b, _| low(a) * low(b),
         "div.u32" => |a, b, _| low(a).checked_div(low(b)).unwrap_or(UNDEFINED),
         "min.u32" => |a, b, _| low(a).min(low(b)),
-        "max.u32" => |a, b, _| low(a).max(low(b)),
-        "min.s32" => |a, b, _| low((a as i32).min(b as i32) as u64),
-        "max.s32" => |a, b, _| low((a as i32).max(b as i32) as u64),
         "and.b64" | "and.pred" => |a, b, _| a & b,
         "and.b32" => |a, b, _| low(a & b),
-        "and.b16" => |a, b, _| a & b & 0xffff,
         "or.b64" | "or.pred" => |a, b, _| a | b,
         "or.b32" => |a, b, _| low(a | b),
-        "xor.b32" => |a, b, _| low(a ^ b),
         "shl.b32" => |a, b, _| low(a << low(b).min(32)),
         "shr.u32" => |a, b, _| low(a) >> low(b).min(32),
-        "shr.s32" => |a, b, _| low((a as i32 >> low(b).min(31)) as u64),
         _ => return None,
     })
 }
@@ -265,10 +248,7 @@ fn float(name: &str) -> Option<Function> {
         "add.rn.f32" => |a, b, _| bits(number(a) + number(b)),
         "sub.rn.f32" => |a, b, _| bits(number(a) - number(b)),
         "mul.rn.f32" => |a, b, _| bits(number(a) * number(b)),
-        "div.rn.f32" => |a, b, _| bits(number(a) / number(b)),
-        "rcp.rn.f32" => |a, _, _| bits(1.0 / number(a)),
         "cvt.rn.f32.u16" => |a, _, _| bits(f32::from(a as u16)),
-        "cvt.rn.f32.u32" => |a, _, _| bits(a as u32 as f32),
         _ => return None,
     })
 }
@@ -281,18 +261,6 @@ fn comparison(name: &str) -> Option<Function> {
         "lt.u32" => |a, b, _| u64::from(low(a) < low(b)),
         "gt.u32" => |a, b, _| u64::from(low(a) > low(b)),
         "ge.u32" => |a, b, _| u64::from(low(a) >= low(b)),
-        "lt.u16" => |a, b, _| u64::from((a as u16) < b as u16),
-        "lt.s16" => |a, b, _| u64::from((a as i16) < b as i16),
-        "gt.f32" => |a, b, _| u64::from(number(a) > number(b)),
-        "ge.f32" => |a, b, _| u64::from(number(a) >= number(b)),
-        "le.f32" => |a, b, _| u64::from(number(a) <= number(b)),
-        "leu.f32" => |a, b, _| {
-            u64::from(
-                number(a)
-                    .partial_cmp(&number(b))
-                    .is_none_or(|order| order.is_le()),
-            )
-        },
         _ => return None,
     })
 }

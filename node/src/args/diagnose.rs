@@ -65,8 +65,15 @@ pub(crate) struct MonitorArguments {
 #[command(after_help = "\
 Examples:
   ultrakv doctor                         exit 0 without problems, 5 with any
+  ultrakv doctor --gpu                   test this machine's GPUs; needs no node
   ultrakv doctor --admin 10.0.0.7:7801 --token-file tokens --json")]
 pub(crate) struct DoctorArguments {
+    /// Test CUDA IPC and measure copies on this machine's GPUs, instead of checking a cluster.
+    #[arg(long)]
+    pub(crate) gpu: bool,
+    /// Play the engine on this GPU, for `--gpu`.
+    #[arg(long, hide = true, value_name = "N")]
+    pub(crate) gpu_engine: Option<u32>,
     /// Whether to print JSON.
     #[command(flatten)]
     pub(crate) json: JsonFlag,

@@ -1,5 +1,7 @@
 //! `ultrakv doctor`: prints the cluster's diagnosis, check by check.
 
+mod gpu;
+
 use serde_json::json;
 use ultrakv_gateway::overview::{Finding, Overview};
 
@@ -22,6 +24,11 @@ const CHECKS: [&str; 9] = [
 ];
 
 pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {
+    if let Some(ordinal) = arguments.gpu_engine {
+        return gpu::play_engine(ordinal).await;
+    } else if arguments.gpu {
+        return gpu::run(arguments).await;
+    }
     let Overview {
         nodes, findings, ..
     } = monitor::fetch(&cluster::client(&arguments.reach)?).await?;

@@ -49,6 +49,14 @@ def check_parallelism(config: Any) -> None:
         raise RequestError("model_unsupported", detail)
 
 
+def preferred_layout(config: Any) -> str | None:
+    """On a GPU, the layout in which a page is one piece across all layers. vLLM ignores it if a backend does not support it."""
+    model, cache = config.model_config, config.cache_config
+    # vLLM refuses that layout if a kernel splits pages, as it may do with larger ones. Workers enlarge them to fit unequal layers.
+    may_split = model.is_hybrid or cache.kv_cache_dtype_skip_layers or cache.block_size > (64 if model.use_mla else 16)
+    return "BLHNC" if config.device_config.device_type == "cuda" and not may_split else None
+
+
 def hashes_cover_media(config: Any) -> bool:
     """With both of its caches off, vLLM names media by a counter that restarts with it."""
     media = config.model_config.multimodal_config

@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +19,7 @@ from .._checkpoint import digest_of
 from .._hooks import callers, wrap
 from ..client import Namespace
 from ..errors import RequestError
-from ._config import Options, check_parallelism, page_facts, with_layout
+from ._config import Options, check_parallelism, page_facts, preferred_layout, with_layout
 from ._copier import Copier
 from ._lookups import Lookups
 from ._messages import Name, Report, Step
@@ -62,6 +63,12 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     @property
     def requires_kv_delivery(self) -> bool:
         return False
+
+    @classmethod
+    def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
+        # A `MultiConnector` refuses children that prefer different layouts.
+        is_child = sys._getframe(1).f_globals["__name__"].endswith(".multi_connector")
+        return None if is_child else preferred_layout(vllm_config)
 
     def _namespace(self, name: Name) -> Namespace:
         return self._client.namespace(name.model, name.layout, self._options.salt, tokens=self._parts.block_tokens)
@@ -133,11 +140,14 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         loads = self._worker.finished_loads()
-        # Only a single chain is of use without its end.
-        if len(self._parts.all) == 1:
-            self._failed_pages.update(*loads.values())
-            return KVConnectorTransferResults(finished_recving=set(loads))
-        return KVConnectorTransferResults(finished_recving=set(loads), failed_recving={name for name, missing in loads.items() if missing})
+        failed = set()
+        for name, missing in loads.items():
+            # Only a single chain is of use without its end. vLLM gives a request that failed as a whole other pages.
+            if missing is not None and len(self._parts.all) == 1:
+                self._failed_pages.update(missing)
+            elif missing != []:
+                failed.add(name)
+        return KVConnectorTransferResults(finished_recving=set(loads), failed_recving=failed)
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
         return None, self.get_transfer_results(finished_req_ids).finished_recving

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any
 
@@ -26,6 +26,8 @@ _CHUNK_BYTES = 16 << 20
 _CHUNKS = 3
 # Segments of a chunk that goes straight into shared pages. After a timeout each becomes a mapping, and a process can have 65 530.
 _CHUNK_SEGMENTS_MAX = 1024
+# A load by CUDA IPC moves this much in one request. Only the pages of that stay reserved if the node stalls.
+_IPC_SLICE_BYTES = 256 << 20
 # After CUDA IPC has failed, transfers are staged for this long.
 _IPC_RETRY_SECONDS = 30.0
 
@@ -38,6 +40,8 @@ class Job:
     fence: Any
     deadline: float
     ttl: float | None = None
+    # The pages that a load may still write to once it is abandoned. It sets them before it checks the deadline.
+    writing: list[int] = field(default_factory=list)
 
     def time_left(self) -> float:
         if (left := self.deadline - monotonic()) <= 0:
@@ -156,11 +160,15 @@ class Copier:
         """Fills the pages with the blocks from `start` on, up to the first miss. Yields counts as it goes."""
 
         def load(gpu: GpuPages) -> int:
-            return cache.load_pages(job.keys, gpu, pages, start, timeout=job.time_left())
+            job.writing = pages[: max(1, _IPC_SLICE_BYTES // memory.block_bytes)]
+            return cache.load_pages(job.keys, gpu, job.writing, start, timeout=job.time_left())
 
-        if memory in self._ipc and (loaded := self._ipc[memory].run(load, job.fence)) is not None:
+        while memory in self._ipc and (loaded := self._ipc[memory].run(load, job.fence)) is not None:
             yield loaded
-            return
+            start, pages = start + loaded, pages[loaded:]
+            if not pages or loaded < len(job.writing):
+                return
+        job.writing = pages
         direct, segments = memory.shared(pages) or ([], [])
         with self._staged() as (staging, calls):
             size = staging.chunk_bytes // memory.block_bytes

@@ -72,9 +72,12 @@ class Report(KVConnectorWorkerMetadata):
     # A save's number and the length of its cached chain, once for each worker that no longer reads the pages.
     saves: list[tuple[int, int]]
     names: list[Names]
+    # The pages of loads that were given up while a node may still write to them, and those that it has finished with since.
+    held: list[int] = field(default_factory=list)
+    released: list[int] = field(default_factory=list)
 
     def aggregate(self, other: Report) -> Report:
-        return Report(self.saves + other.saves, self.names + other.names)
+        return Report(self.saves + other.saves, self.names + other.names, self.held + other.held, self.released + other.released)
 
 
 def adapter_id(adapter: Any) -> int:

@@ -8,6 +8,7 @@ may pack in any way. Only for the node's codecs, and where the packing is known,
 from __future__ import annotations
 
 import copy
+import functools
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -20,6 +21,8 @@ from ..client import Client
 from ..errors import RequestError
 from ..gpu import GpuPages, GpuTensor
 from ..layout import Layout
+
+_REGISTER_PORTABLE = 1
 
 
 class _Piece(NamedTuple):
@@ -66,7 +69,7 @@ def _layer(tensor: Any, page_bytes: int, page_count: int) -> _Run:
     stride = rows * tensor.stride()[0] * tensor.element_size()
     if not rows or not (last + 1) * tensor.element_size() <= page_bytes <= stride:
         detail = "the K/V cache layout does not keep a page's bytes together"
-        hint = "set VLLM_KV_CACHE_LAYOUT to LBNHC or LBHNC"
+        hint = "set VLLM_KV_CACHE_LAYOUT to LBNHC, LBHNC or BLHNC"
         raise RequestError("model_unsupported", detail, hint)
     return _Run(tensor, page_bytes, stride)
 
@@ -154,6 +157,9 @@ class Pages:
         """The pages for CUDA IPC, if they are on a GPU. Its blocks have the same bytes as those of `copy`."""
         return None
 
+    def select_device(self) -> None:
+        """Prepares a new thread for `fence` and `copy`."""
+
     def pin(self, staging: memoryview) -> None:
         """Prepares staging memory for copies."""
 
@@ -172,6 +178,12 @@ class Pages:
                 np.copyto(*((view[page], staged) if load else (staged, view[page])))
 
 
+@functools.cache
+def _stream(device: int) -> Any:
+    """One for the process: torch keeps the temporaries of strided copies for each stream."""
+    return torch.cuda.Stream(device)
+
+
 class CudaPages(Pages):
     """Pages on a GPU. Without CUDA IPC they are copied through pinned staging on a stream of their own."""
 
@@ -186,10 +198,14 @@ class CudaPages(Pages):
     def export(self, client: Client) -> GpuPages | None:
         return client.gpu_pages(self.device.index, self._layers, self._page_count)
 
+    def select_device(self) -> None:
+        # A new thread is on GPU 0, where its first call would create a context.
+        torch.cuda.set_device(self.device)
+
     def pin(self, staging: memoryview) -> None:
         with torch.cuda.device(self.device):
             register = torch.cuda.cudart().cudaHostRegister
-            torch.cuda.check_error(register(address_of(staging), len(staging), 0))
+            torch.cuda.check_error(register(address_of(staging), len(staging), _REGISTER_PORTABLE))
 
     def unpin(self, staging: memoryview) -> None:
         with torch.cuda.device(self.device):
@@ -199,7 +215,7 @@ class CudaPages(Pages):
         return torch.cuda.current_stream(self.device).record_event()
 
     def copy(self, pages: list[int], blocks: list[memoryview], fence: Any, *, load: bool) -> None:
-        stream = torch.cuda.Stream(self.device)
+        stream = _stream(self.device.index)
         stream.wait_event(fence)
         try:
             with torch.inference_mode(), torch.cuda.stream(stream):

@@ -25,6 +25,7 @@ class Saves:
         self._pool, self._workers = pool, workers
         self._saves: dict[int, _Save] = {}
         self._numbers = itertools.count()
+        self._stalled: list[int] = []
 
     def __bool__(self) -> bool:
         return bool(self._saves)
@@ -48,10 +49,19 @@ class Saves:
             self._pool.free_blocks(reversed(save.pages))
             save.on_stored(save.blocks)
 
+    def hold(self, stalled: list[int], released: list[int]) -> None:
+        """Also keeps the pages of stalled loads from being reused, once for each worker."""
+        self._stalled += stalled
+        self._pool.touch([self._pool.blocks[page] for page in stalled])
+        for page in released:
+            self._stalled.remove(page)
+        self._pool.free_blocks([self._pool.blocks[page] for page in released])
+
     @contextmanager
     def released(self) -> Iterator[None]:
         """Drops the references for a moment, in which no page may be allocated."""
         pages = [page for save in self._saves.values() for page in save.pages]
+        pages += [self._pool.blocks[page] for page in self._stalled]
         self._pool.free_blocks(pages)
         try:
             yield

@@ -308,6 +308,7 @@ class Scheduler:
         for request_id in output.finished_recving or ():
             self._loading.pop(request_id, None)
         if report := output.kv_connector_worker_meta:
+            self.saves.hold(report.held, report.released)
             for number, blocks in report.saves:
                 self.saves.finished(number, blocks)
             for names in report.names:

@@ -33,6 +33,9 @@ class Shard:
     copier: Copier
     counters: Counters
 
+    def select_device(self) -> None:
+        next(iter(self.groups.values())).select_device()
+
     def fence(self) -> Any:
         return next(iter(self.groups.values())).fence()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass
 from time import monotonic
 from typing import Any
 
@@ -20,16 +21,30 @@ logger = logging.getLogger("vllm.ultrakv")
 LOAD_THREADS = 2
 # An idle engine polls in a tight loop, which would take the GIL from the transfers.
 _IDLE_WAIT_SECONDS = 0.005
+# A load that has not ended this long after its timeout is given up.
+_GRACE_SECONDS = 1.0
+
+
+@dataclass
+class _Load:
+    """A load by CUDA IPC cannot be cancelled, and ends only when the node does. So a late one fails, and its pages stay reserved."""
+
+    missing: Future[list[int]]
+    job: Job
+    give_up_at: float
+    # Set when it is given up.
+    held: list[int] | None = None
 
 
 class Worker:
     def __init__(self, shard: Shard, weights: Weights, options: Options, rank: int, *, is_writer: bool) -> None:
         self._shard, self._weights, self._options = shard, weights, options
         self._rank, self._is_writer = rank, is_writer
-        self._loader = ThreadPoolExecutor(LOAD_THREADS, "ultrakv-load")
-        self._saver = ThreadPoolExecutor(1, "ultrakv-save")
-        self._namer = ThreadPoolExecutor(1, "ultrakv-name")
-        self._loads: dict[str, Future[list[int]]] = {}
+        self._loader = ThreadPoolExecutor(LOAD_THREADS, "ultrakv-load", shard.select_device)
+        self._saver = ThreadPoolExecutor(1, "ultrakv-save", shard.select_device)
+        self._namer = ThreadPoolExecutor(1, "ultrakv-name", shard.select_device)
+        self._loads: dict[str, _Load] = {}
+        self._given_up: list[_Load] = []
         self._saves: dict[int, tuple[Job, Future[int]]] = {}
         # By adapter, with the latest step that asked.
         self._names: dict[int, tuple[int, Future[tuple[Name, ...]]]] = {}
@@ -49,8 +64,10 @@ class Worker:
             pending = self._names.get(number)
             self._names[number] = step.number, pending[1] if pending else self._namer.submit(self._name, self._weights.identity(adapter))
         for request_id, load in step.loads.items():
-            weights = self._weights.identity(load.adapter)
-            self._loads[request_id] = self._loader.submit(self._shard.load, self._job(load), load.runs, weights)
+            job, weights = self._job(load), self._weights.identity(load.adapter)
+            has_thread = sum(stalled.missing.running() for stalled in self._given_up) < LOAD_THREADS
+            missing = self._loader.submit(self._shard.load, job, load.runs, weights)
+            self._loads[request_id] = _Load(missing, job, job.deadline + _GRACE_SECONDS if has_thread else 0)
 
     def _name(self, weights: Identity) -> tuple[Name, ...]:
         try:
@@ -86,23 +103,45 @@ class Worker:
         wait(saves)
 
     def pending(self) -> list[Future[Any]]:
-        return [*self._loads.values(), *(saving for _, saving in self._saves.values()), *(naming for _, naming in self._names.values())]
+        loads = [load.missing for load in self._loads.values()]
+        return [*loads, *(saving for _, saving in self._saves.values()), *(naming for _, naming in self._names.values())]
 
-    def finished_loads(self) -> dict[str, list[int]]:
-        """The pages that were not filled, for each request whose load has ended."""
+    def finished_loads(self) -> dict[str, list[int] | None]:
+        """The pages that were not filled, for each request whose load has ended. `None` if it was given up, and needs other pages."""
         if self._step.is_idle and (pending := self.pending()):
             wait(pending, _IDLE_WAIT_SECONDS, FIRST_COMPLETED)
-        return {name: self._loads.pop(name).result() for name, load in list(self._loads.items()) if load.done()}
+        ended = {name: self._loads.pop(name) for name, load in list(self._loads.items()) if load.held is not None or load.missing.done()}
+        return {name: load.missing.result() if load.held is None else None for name, load in ended.items()}
+
+    def _give_up_late_loads(self) -> tuple[list[int], list[int]]:
+        """Returns the pages to reserve and those to release. The scheduler reserves them before it hears that their load has failed."""
+        ended: list[_Load] = []
+        running: list[_Load] = []
+        held: list[int] = []
+        for load in self._given_up:
+            (ended if load.missing.done() else running).append(load)
+        for load in self._loads.values():
+            if load.held is None and not load.missing.done() and monotonic() > load.give_up_at:
+                load.job.deadline = 0
+                load.held = load.job.writing
+                if load.missing.cancel():
+                    self._shard.counters.add(loads=1, load_failures=1)
+                else:
+                    logger.warning("A load from UltraKV has stalled; %d pages stay reserved until it ends", len(load.held))
+                running.append(load)
+                held += load.held
+        self._given_up = running
+        return held, [page for load in ended for page in load.held or ()]
 
     def report(self) -> Report:
         saves = [(number, self._saves.pop(number)[1].result()) for number, (_, saving) in list(self._saves.items()) if saving.done()]
         names = [Names(self._rank, adapter, step, naming.result()) for adapter, (step, naming) in self._names.items() if naming.done()]
         for done in names:
             del self._names[done.adapter]
-        return Report(saves, names)
+        return Report(saves, names, *self._give_up_late_loads())
 
     def close(self) -> None:
         self._namer.shutdown(cancel_futures=True)
-        self._loader.shutdown(cancel_futures=True)
+        self._loader.shutdown(wait=not self._given_up, cancel_futures=True)
         self._saver.shutdown()
         self._shard.copier.close()

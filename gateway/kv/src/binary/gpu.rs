@@ -6,21 +6,24 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BlockLease, CacheHandle, Domain, LeasedBlock};
-use ultrakv_cache::{BlockAddress, BlockKey, Codec};
+use ultrakv_cache::{BlockAddress, Codec};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_gpu::{Gpu, GpuError, Import, Place, Uuid};
+use ultrakv_gpu::{Gpu, GpuError, Import, Place, STEP_BYTES, Uuid};
 use ultrakv_wire::client::{GpuPages, Item, Kind};
 
-use super::load::window_length;
 use super::namespace::Request;
 use crate::blocks::verify;
+use crate::upload::Upload;
+
+/// A request moves a window of blocks at a time: so many steps of the GPU or a 32nd of the budget, or one block.
+const WINDOW_STEPS: u64 = 3;
+const WINDOW_BLOCKS_MAX: u64 = 1_024;
 
 /// The part of every page that lies in one allocation.
 struct Tensor {
@@ -49,10 +52,11 @@ impl GpuRegion {
         socket: Option<Arc<OwnedFd>>,
     ) -> Result<Self, Problem> {
         let uuid = Uuid(pages.gpu);
-        let gpu = cache.gpus().into_iter().find(|gpu| gpu.info().uuid == uuid);
+        let socket = socket
+            .ok_or_else(|| no_ipc("GPU pages need the Unix socket of a node with a working GPU"))?;
+        let gpu = cache.open_gpu(uuid).await;
         let gpu = gpu.ok_or_else(|| no_ipc(format!("this node does not use {uuid}")))?;
-        let socket =
-            socket.ok_or_else(|| no_ipc("GPU pages can be registered on the Unix socket only"))?;
+        let gpu = gpu.map_err(|problem| no_ipc(problem.detail).hint(problem.hint))?;
         let mut imports = Vec::with_capacity(pages.handles.len());
         for handle in pages.handles {
             imports.push(gpu.import(handle).await.map_err(failed)?);
@@ -87,7 +91,7 @@ impl GpuRegion {
         gpu.unmapped().await.map_err(failed)
     }
 
-    pub(super) fn uuid(&self) -> Uuid {
+    fn uuid(&self) -> Uuid {
         self.gpu.info().uuid
     }
 
@@ -128,12 +132,23 @@ impl GpuRegion {
         }
     }
 
-    /// The bytes of an item's page.
-    pub(super) async fn download(&self, item: &Item) -> Result<Bytes, Problem> {
-        let bytes = self.gpu.download(self.page(item.offset)?).await;
-        // After the copy: the client leaves its pages alone only for as long as it waits.
-        self.check_client()?;
-        bytes.map_err(failed)
+    fn pages(&self, items: &[Item]) -> Result<Vec<Place>, Problem> {
+        items.iter().map(|item| self.page(item.offset)).collect()
+    }
+
+    pub(super) fn window_length(&self, cache: &CacheHandle) -> usize {
+        let fitting = |bytes: u64| bytes / self.block_bytes.max(1);
+        let blocks = (WINDOW_STEPS * fitting(STEP_BYTES)).min(fitting(cache.bytes_max() / 32));
+        usize::try_from(blocks.clamp(1, WINDOW_BLOCKS_MAX)).unwrap_or(1)
+    }
+
+    /// Receives all blocks of an upload from the items' pages.
+    pub(super) async fn save(
+        &self,
+        items: &[Item],
+        upload: &mut Upload<'_>,
+    ) -> Result<(), Problem> {
+        upload.download(&self.gpu, self.pages(items)?, failed).await
     }
 
     /// Serves a `LOAD`, and returns how many pages it filled.
@@ -141,7 +156,6 @@ impl GpuRegion {
         self: Arc<Self>,
         cluster: &ClusterHandle,
         request: &Request,
-        window_bytes: u64,
     ) -> Result<u32, Problem> {
         let addresses = request.item_addresses();
         let (mut items, mut addresses) = (request.items.as_slice(), addresses.as_slice());
@@ -151,14 +165,11 @@ impl GpuRegion {
             if let Some(loss) = self.gpu.loss() {
                 return Err(failed(loss));
             }
-            let length = window_length(items, window_bytes);
+            let length = self.window_length(cluster.cache()).min(items.len());
             let (window, wanted);
             ((window, items), (wanted, addresses)) =
                 (items.split_at(length), addresses.split_at(length));
-            let mut pages = Vec::with_capacity(length);
-            for item in window {
-                pages.push(self.page(item.offset)?);
-            }
+            let pages = self.pages(window)?;
             let fill = Fill {
                 region: Arc::clone(&self),
                 cluster: cluster.clone(),
@@ -205,82 +216,95 @@ impl Fill {
         let resident = cache
             .lend_resident(domain, &wanted, true, self.deadline)
             .await?;
-        let mut copies = Vec::with_capacity(wanted.len());
-        for ((address, page), lease) in wanted.iter().zip(&pages).zip(resident) {
-            copies.push(self.copy_from_memory(address.key, lease, page.clone()));
-        }
-        let mut filled = Vec::with_capacity(wanted.len());
-        let (mut missing, mut gaps) = (Vec::new(), Vec::new());
-        for ((address, page), outcome) in wanted.iter().zip(pages).zip(join_all(copies).await) {
-            let is_filled = outcome?;
-            if !is_filled {
-                missing.push(*address);
-                gaps.push((filled.len(), page));
-            }
-            filled.push(is_filled);
-        }
+        let gpu = self.region.uuid();
+        let blocks = wanted.iter().zip(&pages);
+        let copies = blocks.map(|(it, page)| cache.copy_on_gpu(domain, &it.key, gpu, page.clone()));
+        let filled: Result<Vec<bool>, _> = join_all(copies).await.into_iter().collect();
+        let mut filled = filled.map_err(failed)?;
+        let usable =
+            |lease: Option<BlockLease>| lease.filter(|it| domain.encoding().takes(&it.header));
+        self.upload(
+            (&wanted, &pages),
+            resident.into_iter().map(usable),
+            &mut filled,
+        )
+        .await?;
+        let gaps = wanted
+            .iter()
+            .zip(&filled)
+            .filter(|(_, is_filled)| !**is_filled);
+        let missing: Vec<BlockAddress> = gaps.map(|(address, _)| *address).collect();
         let copied = wanted.len() - missing.len();
         self.cluster.count_reads(copied, copied);
         if !missing.is_empty() {
             // On another GPU, on disk or on another node, or in a codec that only the host decodes.
             let lent = self.cluster.lend(domain, &missing, false, self.deadline);
-            let lent = lent.await?;
-            for ((address, (at, page)), lease) in missing.iter().zip(gaps).zip(lent) {
-                let (Some(lease), Some(is_filled)) = (lease, filled.get_mut(at)) else {
-                    break;
-                };
-                *is_filled = self.upload(address.key, lease, page).await?;
-            }
+            let mut lent = lent.await?.into_iter().map_while(|lease| lease).fuse();
+            let lent = filled
+                .iter()
+                .map(|is_filled| if *is_filled { None } else { lent.next() });
+            let lent: Vec<_> = lent.collect();
+            self.upload((&wanted, &pages), lent.into_iter(), &mut filled)
+                .await?;
         }
-        cache.promote_to_gpu(domain, wanted.iter(), Some(self.region.uuid()));
+        let loaded = wanted
+            .iter()
+            .zip(&filled)
+            .filter_map(|(it, is_filled)| is_filled.then_some(it));
+        cache.promote_to_gpu(domain, loaded, Some(gpu));
         Ok(filled)
     }
 
-    /// Fills a page from the shard on its own GPU, or else from the host's lease.
-    async fn copy_from_memory(
+    /// Fills further pages from the blocks that are raw or in a codec that the GPU decodes. Other tasks verify them meanwhile.
+    async fn upload(
         &self,
-        key: BlockKey,
-        lease: Option<BlockLease>,
-        page: Place,
-    ) -> Result<bool, Problem> {
-        let (cache, gpu) = (self.cluster.cache(), self.region.uuid());
-        let copied = cache.copy_on_gpu(&self.domain, &key, gpu, page.clone());
-        if copied.await.map_err(failed)? {
-            return Ok(true);
-        }
-        match lease {
-            Some(lease) if self.domain.encoding().takes(&lease.header) => {
-                self.upload(key, lease, page).await
+        (wanted, pages): (&[BlockAddress], &[Place]),
+        leases: impl Iterator<Item = Option<BlockLease>>,
+        filled: &mut [bool],
+    ) -> Result<(), Problem> {
+        let (mut raw, mut raw_pages, mut encoded) = (Vec::new(), Place::new(), Vec::new());
+        let mut checks = Vec::new();
+        for (((address, page), lease), is_filled) in
+            wanted.iter().zip(pages).zip(leases).zip(filled)
+        {
+            let Some(lease) = lease.filter(|_| !*is_filled) else {
+                continue;
+            };
+            match (lease.header.codec, lease.header.payload_bytes) {
+                (Codec::Raw, bytes) if bytes == page.len() => {
+                    raw.extend_from_slice(&lease.extents);
+                    raw_pages.append(page.clone()).map_err(failed)?;
+                }
+                (Codec::Raw, bytes) => {
+                    let detail = format!(
+                        "a cached block has {bytes} bytes, but a page has {}",
+                        page.len()
+                    );
+                    return Err(invalid(detail));
+                }
+                (Codec::Int8 | Codec::Fp8, _) => {
+                    let payload = LeasedBlock::from(lease.clone()).payload;
+                    if !Gpu::decodes(&payload) {
+                        continue;
+                    }
+                    encoded.push((payload, page.clone()));
+                }
+                _ => continue,
             }
-            _ => Ok(false),
-        }
-    }
-
-    /// Fills a page from a block that is intact, and raw or in a codec that the GPU decodes.
-    async fn upload(&self, key: BlockKey, lease: BlockLease, page: Place) -> Result<bool, Problem> {
-        let (gpu, header) = (&self.region.gpu, lease.header);
-        if header.codec == Codec::Raw && header.payload_bytes != page.len() {
-            return Err(invalid(format!(
-                "a cached block has {} bytes, but a page has {}",
-                header.payload_bytes,
-                page.len()
-            )));
-        }
-        let is_supported = matches!(header.codec, Codec::Raw | Codec::Int8 | Codec::Fp8);
-        if !is_supported || !verify(&key, &lease, |_| {}).await {
-            return Ok(false);
+            let key = address.key;
+            checks.push((
+                is_filled,
+                tokio::spawn(async move { verify(&key, &lease, |_| {}).await }),
+            ));
         }
         self.region.check_client()?;
-        let outcome = if header.codec == Codec::Raw {
-            gpu.upload(lease.extents, page).await
-        } else {
-            gpu.decode(LeasedBlock::from(lease).payload, page).await
-        };
-        match outcome {
-            Ok(()) => Ok(true),
-            Err(GpuError::Unsupported) => Ok(false),
-            Err(error) => Err(failed(error)),
+        let gpu = &self.region.gpu;
+        let (uploaded, decoded) = join(gpu.upload(raw, raw_pages), gpu.decode_all(encoded)).await;
+        uploaded.and(decoded).map_err(failed)?;
+        for (is_filled, check) in checks {
+            *is_filled = check.await.unwrap_or(false);
         }
+        Ok(())
     }
 }
 

@@ -26,7 +26,7 @@ impl Session {
         let Some(region) = self.check_items(request)? else {
             return self.load_to_host(request, window_bytes).await;
         };
-        let loaded = region.load(cluster, request, window_bytes).await?;
+        let loaded = region.load(cluster, request).await?;
         Ok(loaded.to_le_bytes().to_vec())
     }
 

@@ -115,8 +115,7 @@ impl NodesAnswer {
                 id: node.id.to_string(),
                 address: node.address,
             });
-        let mut gpus = state.cluster.cache().gpus();
-        gpus.retain(|gpu| gpu.loss().is_none());
+        let gpus = state.cluster.cache().usable_gpus();
         Self {
             version,
             version_max: VERSION_MAX,
@@ -124,7 +123,7 @@ impl NodesAnswer {
             tls: state.settings.http.tls_cert.is_some(),
             local: state.local_socket.as_deref().map(str::to_owned),
             block_bytes_max: state.cluster.cache().block_bytes_max(),
-            gpus: gpus.iter().map(|gpu| gpu.info().uuid.to_string()).collect(),
+            gpus: gpus.iter().map(ToString::to_string).collect(),
             codecs: None,
             nodes: nodes.collect(),
         }

@@ -49,7 +49,7 @@ pub(super) struct Session {
 pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Client) {
     let limits = &shared.state.settings.limits;
     let local_socket = match &transport {
-        Transport::Local(stream) if !shared.state.cluster.cache().gpus().is_empty() => {
+        Transport::Local(stream) if !shared.state.cluster.cache().usable_gpus().is_empty() => {
             stream.as_fd().try_clone_to_owned().ok().map(Arc::new)
         }
         _ => None,

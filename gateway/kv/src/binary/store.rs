@@ -27,7 +27,7 @@ impl Session {
         let shared = Arc::clone(&self.shared);
         let (state, cache) = (&shared.state, shared.state.cluster.cache());
         check_lengths(request, cache.block_bytes_max())?;
-        let gpu_region = self.check_items(request)?;
+        self.check_items(request)?;
         let mut outcomes = Vec::with_capacity(request.items.len());
         let mut attached = Vec::new();
         // Blocks behind a gap could never be part of a prefix.
@@ -41,10 +41,6 @@ impl Session {
             self.skip(item).await?;
             request.count(Kind::Store.name(), item.length);
             outcomes.push(NOT_STORED);
-        }
-        if let Some(region) = gpu_region {
-            let addresses = request.item_addresses();
-            cache.promote_to_gpu(&request.domain, addresses.iter(), Some(region.uuid()));
         }
         request.hint(state).await;
         Ok(outcomes)
@@ -90,9 +86,11 @@ impl Session {
             .unwrap_or(0)
             .min(state.cluster.cache().bytes_max() / 32);
         while !items.is_empty() && outcomes.last() != Some(&NOT_STORED) {
-            let run = items
-                .split_at(window_length(items, run_bytes).min(RUN_BLOCKS_MAX))
-                .0;
+            let length = match self.gpu_region(first.region) {
+                Some(region) => region.window_length(state.cluster.cache()).min(items.len()),
+                None => window_length(items, run_bytes).min(RUN_BLOCKS_MAX),
+            };
+            let (run, _) = items.split_at(length);
             let before = outcomes.len();
             self.store_run(state, request, (&mut writer, run), outcomes)
                 .await?;
@@ -140,7 +138,11 @@ impl Session {
             };
         let (run, _) = run.split_at(upload.len());
         let (mut whole, mut received) = (0, Ok(()));
-        for item in run {
+        if let Some(region) = self.gpu_region(first.region) {
+            region.save(run, &mut upload).await?;
+            whole = run.len();
+        }
+        for item in run.split_at(whole).1 {
             received = self.receive(state, &mut upload, item).await;
             if received.is_err() {
                 break;
@@ -167,7 +169,7 @@ impl Session {
         Ok(())
     }
 
-    /// Receives an item from wherever it is, as the upload's current block.
+    /// Receives an item from the socket or from shared memory, as the upload's current block.
     async fn receive(
         &mut self,
         state: &KvState,
@@ -179,13 +181,6 @@ impl Session {
             self.bytes_on_socket(item) > 0,
         );
         let is_needed = upload.settled().is_none();
-        if let Some(region) = self.gpu_region(item.region).filter(|_| is_needed) {
-            let (length, mut heap) = (usize::try_from(item.length).unwrap_or(usize::MAX), None);
-            state.pools.take_heap(length, &mut heap)?;
-            return upload
-                .receive(&mut region.download(item).await?, false, stall)
-                .await;
-        }
         if item.region == 0 {
             upload.receive(&mut self.socket, true, stall).await?;
         }

@@ -191,7 +191,7 @@ fn gpu(found: &mut Vec<Finding>, gpus: &GpuReport) {
     }
     for device in &gpus.devices {
         let ordinal = device.ordinal;
-        if let Some(error) = &device.error {
+        if let Some(error) = device.error.as_ref().filter(|_| device.open) {
             let advice = "check `nvidia-smi` and the kernel log, then restart the node; it serves without this GPU until then";
             add(
                 "gpu_lost",

@@ -130,8 +130,7 @@ fn every_shape_equals_the_cpu_in_scattered_pages() {
             (layout(Dtype::Bf16, 1, 1, 32), 263, 1, both),
             (latent, 48, 0, both),
             (layout(Dtype::Bf16, 2, 2, 64), 8, 0, &[Codec::Fp8]),
-            // Two steps. Most tokens are exact, which the test driver copies faster than it codes.
-            (layout(Dtype::Bf16, 3, 1, 1024), 176, 168, &[Codec::Fp8]),
+            (layout(Dtype::Bf16, 1, 1, 256), 176, 168, &[Codec::Fp8]),
         ];
         for (layout, tokens, exact_tokens, codecs) in shapes {
             let plain = numbers(layout, tokens, 0x83ff, 0x3c00);
@@ -143,6 +142,34 @@ fn every_shape_equals_the_cpu_in_scattered_pages() {
                 let piece = if exact_tokens > 4 { 100_000 } else { 250 };
                 compare(&gpu, *codec, block, piece).await;
             }
+        }
+    });
+}
+
+#[test]
+fn blocks_of_several_shapes_and_codecs_are_decoded_together() {
+    run(Driver::Either, async || {
+        let (gpu, mut blocks, mut expected) = (open(MIB).await, Vec::new(), Vec::new());
+        for (codec, tokens) in [
+            (Codec::Int8, 48),
+            (Codec::Fp8, 48),
+            (Codec::Fp8, 9),
+            (Codec::Int8, 48),
+        ] {
+            let layout = layout(Dtype::Bf16, 2, 1, 16);
+            let mut plain = numbers(layout, tokens, 0x83ff, 0x3c00).to_vec();
+            let payload = on_cpu(codec, &RawBlock::new(layout, tokens, &plain));
+            let frame = Frame::parse(&payload).unwrap();
+            Decoder::default()
+                .decode(&frame, &payload, &mut plain)
+                .unwrap();
+            let place = scattered(&gpu, frame.plain_bytes, 250).await;
+            expected.push((place.clone(), plain));
+            blocks.push((payload, place));
+        }
+        gpu.decode_all(blocks).await.unwrap();
+        for (place, plain) in expected {
+            assert_holds(&gpu, &place, &plain).await;
         }
     });
 }

@@ -63,11 +63,11 @@ impl Raw {
     pub(super) fn pinned_copy(&self, to: u64, len: usize) -> impl Fn() {
         let mut host = null_mut();
         call!(cuMemHostAlloc(&raw mut host, len, 0));
-        move || call!(cuMemcpyHtoDAsync_v2(to, host, len, self.stream))
+        move || self.copy(host.expose_provenance().try_into().unwrap(), to, len)
     }
 
     pub(super) fn copy(&self, from: u64, to: u64, len: usize) {
-        call!(cuMemcpyDtoDAsync_v2(to, from, len, self.stream));
+        call!(cuMemcpyAsync(to, from, len, self.stream));
     }
 
     pub(super) fn launch(&self, name: &CStr, [x, y]: [u32; 2], arguments: &mut [u64]) {

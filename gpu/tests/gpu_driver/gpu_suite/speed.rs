@@ -69,11 +69,11 @@ fn benchmark() {
         report("gather", gather, "a device copy", copy);
 
         for codec in [Codec::Int8, Codec::Fp8] {
-            codec_kernels(
+            decoding(
                 &raw,
                 codec,
                 &RawBlock::new(layout, TOKENS, &block),
-                [plain, other],
+                other,
                 copy,
             )
             .await;
@@ -95,13 +95,7 @@ fn benchmark() {
     });
 }
 
-async fn codec_kernels(
-    raw: &Raw,
-    codec: Codec,
-    block: &RawBlock<'_>,
-    [plain, other]: [u64; 2],
-    copy: f64,
-) {
+async fn decoding(raw: &Raw, codec: Codec, block: &RawBlock<'_>, other: u64, copy: f64) {
     let (payload, mut decoded) = (on_cpu(codec, block), block.plain.to_vec());
     let frame = Frame::parse(&payload).unwrap();
     Decoder::default()
@@ -112,34 +106,26 @@ async fn codec_kernels(
     let (tiles, first_scheme) = (map.tiles().count(), if codec == Codec::Fp8 { 2 } else { 0 });
     let rows = map.tiles().flat_map(|tile| {
         [
-            tiles * 12 + tile.bytes.start,
+            tiles * 8 + tile.bytes.start,
             first_scheme + usize::from(tile.is_value),
-            0,
         ]
     });
     let mut packed: Vec<u8> = rows
         .flat_map(|word| u32::try_from(word).unwrap().to_le_bytes())
         .collect();
-    packed.resize(packed.len() + payload.len(), 0);
+    packed.extend_from_slice(&payload);
     let (packed, dims) = (raw.allocate(&packed), block.layout.head_size);
     let (tiles, slices) = (tiles.try_into().unwrap(), TOKENS * u32::from(dims) / 2048);
-    for (name, slices, numbers) in [(c"encode", 1, plain), (c"decode", slices, other)] {
-        let arguments = [
-            packed,
-            numbers,
-            Dtype::Bf16.code().into(),
-            TOKENS.into(),
-            0,
-            dims.into(),
-        ];
-        let queue = || raw.launch(name, [tiles, slices], &mut { arguments });
-        let rate = device_rate(raw, decoded.len() + payload.len(), queue).await;
-        report(
-            &format!("{codec} {}", name.to_string_lossy()),
-            rate,
-            "a device copy",
-            copy,
-        );
-    }
+    let arguments = [
+        packed,
+        other,
+        Dtype::Bf16.code().into(),
+        TOKENS.into(),
+        0,
+        dims.into(),
+    ];
+    let queue = || raw.launch(c"decode", [tiles, slices], &mut { arguments });
+    let rate = device_rate(raw, decoded.len() + payload.len(), queue).await;
+    report(&format!("{codec} decode"), rate, "a device copy", copy);
     assert_same(&raw.read(other, decoded.len()), &decoded);
 }

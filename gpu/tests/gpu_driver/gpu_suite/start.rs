@@ -97,6 +97,16 @@ fn copies_go_on_without_pinned_memory() {
 }
 
 #[test]
+fn copies_go_on_without_batches() {
+    run(Driver::Test, async || {
+        assert!(open(0).await.has_batches());
+        inject("no-batch-0");
+        // The self-test copies in pieces.
+        assert!(!open(0).await.has_batches());
+    });
+}
+
+#[test]
 fn planted_faults_of_copies_are_caught() {
     run(Driver::Test, async || {
         // With `no-wait`, events count as reached at once, as if the caller had not waited for them.
@@ -137,17 +147,16 @@ fn planted_bugs_in_kernels_are_caught() {
                 "%rd9, 0;",
                 "MISALIGNED_ADDRESS",
             ),
-            ("a missing barrier", "bar.sync", "// bar.sync", "self-test"),
             (
                 "a wrong sign",
-                "sub.rn.f32",
                 "add.rn.f32",
-                "int8 encoding gave wrong bytes",
+                "sub.rn.f32",
+                "int8 decoding gave wrong bytes",
             ),
             (
                 "an unknown instruction",
-                "rcp.rn.f32",
-                "rcp.approx.f32",
+                "mul.rn.f32",
+                "mul.rz.f32",
                 "INVALID_PTX",
             ),
         ];

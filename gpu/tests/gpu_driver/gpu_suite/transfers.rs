@@ -2,19 +2,19 @@
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use ultrakv_gpu::{CHUNK_BYTES, GpuError, PAGE_BYTES, Place, TRANSFER_BYTES_MAX};
+use ultrakv_gpu::{CHUNK_BYTES, GpuError, PAGE_BYTES, Place, STEP_BYTES, TRANSFER_BYTES_MAX};
 
 use super::{Driver, MIB, assert_holds, filled, noise, open, run, scattered, try_open};
 
 #[test]
 fn bytes_survive_every_path() {
     run(Driver::Either, async || {
-        let gpu = open(CHUNK_BYTES).await;
+        let gpu = open(2 * CHUNK_BYTES).await;
         // Nothing, one byte, several turns of the ring, large pieces, aligned and unaligned small ones, and more than one launch takes.
         let cases = [
             (0, 1),
             (1, 1),
-            (9 * MIB + 3, 16 * MIB),
+            (2 * STEP_BYTES + 3, 64 * MIB),
             (3 * MIB, 100_001),
             (5000, 999),
             (100_000, 2048),

@@ -1,0 +1,78 @@
+//! Fills an upload's blocks from GPU pages. Each step's blocks are hashed by other tasks while the GPU copies the next.
+
+use futures::future::try_join_all;
+use ultrakv_actors::{LentPages, Stored};
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gpu::{Gpu, GpuError, Place, STEP_BYTES, Target};
+
+use super::{Sink, Upload, device_failed};
+
+/// A block's memory, while the GPU has it.
+enum Lent {
+    Pages(LentPages),
+    Heap(Vec<u8>),
+}
+
+impl Target for Lent {
+    fn parts(&mut self) -> Vec<&mut [u8]> {
+        match self {
+            Self::Pages(pages) => pages.parts(),
+            Self::Heap(bytes) => bytes.parts(),
+        }
+    }
+}
+
+impl Lent {
+    async fn filled(self) -> Sink {
+        match self {
+            Self::Pages(pages) => Sink::Pages(pages.filled().await),
+            Self::Heap(bytes) => Sink::Heap(bytes),
+        }
+    }
+}
+
+impl Upload<'_> {
+    /// Copies a page into each block whose outcome depends on its bytes.
+    pub(crate) async fn download(
+        &mut self,
+        gpu: &Gpu,
+        pages: Vec<Place>,
+        failed: fn(GpuError) -> Problem,
+    ) -> Result<(), Problem> {
+        let (mut steps, mut emptied) = (Vec::<(Place, Vec<Lent>)>::new(), Vec::new());
+        for (block, page) in self.blocks.iter_mut().zip(pages) {
+            let lent = match std::mem::replace(&mut block.sink, Sink::Discard(Stored::NotAdmitted))
+            {
+                Sink::Pages(writer) => Lent::Pages(writer.lend().map_err(|it| device_failed(&it))?),
+                Sink::Heap(_) => {
+                    self.state.pools.take_heap(block.length, &mut self.heap)?;
+                    Lent::Heap(vec![0; block.length])
+                }
+                settled @ Sink::Discard(_) => {
+                    block.sink = settled;
+                    continue;
+                }
+            };
+            emptied.push(block);
+            match steps.last_mut() {
+                Some((from, to)) if from.len() + page.len() <= STEP_BYTES => {
+                    from.append(page).map_err(failed)?;
+                    to.push(lent);
+                }
+                _ => steps.push((page, vec![lent])),
+            }
+        }
+        let steps = steps.into_iter().map(|(from, to)| async move {
+            let copied = gpu.download_into(from, to).await.map_err(failed)?;
+            let hashed = try_join_all(copied.into_iter().map(|it| tokio::spawn(it.filled())));
+            hashed
+                .await
+                .map_err(|_| Problem::busy("this node is stopping"))
+        });
+        let sinks = try_join_all(steps).await?.into_iter().flatten();
+        for (block, sink) in emptied.into_iter().zip(sinks) {
+            (block.sink, block.received) = (sink, block.length);
+        }
+        Ok(())
+    }
+}

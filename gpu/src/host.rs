@@ -1,0 +1,221 @@
+//! Host memory that copies read and write. Arenas are pinned chunk by chunk at first use, so that a GPU reaches them directly.
+//!
+//! A pinned chunk keeps its physical pages. Once its arena has returned some of those to the kernel, a GPU would go on using the
+//! old ones, so the chunk is *stale*: its copies are staged until those in flight have ended and it is unpinned.
+
+#![expect(unsafe_code, reason = "a GPU copies between addresses")]
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::mem::ManuallyDrop;
+use std::ops::Range;
+use std::ptr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use crate::Gpu;
+use crate::driver::{Context, wide};
+use crate::step::Move;
+
+/// Arenas are pinned in chunks of this size.
+pub const PIN_BYTES: usize = 16 << 20;
+
+/// By their first address. Pinning applies to the whole process.
+static ARENAS: Mutex<BTreeMap<usize, Arc<Arena>>> = Mutex::new(BTreeMap::new());
+
+/// Memory that a download fills.
+pub trait Target: Send + 'static {
+    /// Its parts, in order.
+    fn parts(&mut self) -> Vec<&mut [u8]>;
+}
+
+impl Target for Vec<u8> {
+    fn parts(&mut self) -> Vec<&mut [u8]> {
+        vec![self.as_mut_slice()]
+    }
+}
+
+impl Target for Box<dyn AsMut<[u8]> + Send> {
+    fn parts(&mut self) -> Vec<&mut [u8]> {
+        vec![(**self).as_mut()]
+    }
+}
+
+impl<T: Target> Target for Vec<T> {
+    fn parts(&mut self) -> Vec<&mut [u8]> {
+        self.iter_mut().flat_map(Target::parts).collect()
+    }
+}
+
+/// Host memory of a job, which keeps it valid and leaves it alone until its last step has ended.
+#[derive(Clone, Copy)]
+pub(crate) struct Span {
+    address: usize,
+    pub(crate) len: usize,
+}
+
+impl Span {
+    pub(crate) fn of(bytes: &[u8]) -> Self {
+        let (address, len) = (bytes.as_ptr().expose_provenance(), bytes.len());
+        Self { address, len }
+    }
+
+    pub(crate) fn of_mut(bytes: &mut [u8]) -> Self {
+        let (address, len) = (bytes.as_mut_ptr().expose_provenance(), bytes.len());
+        Self { address, len }
+    }
+
+    /// Removes and returns up to `len` bytes.
+    pub(crate) fn split_front(&mut self, len: usize) -> Self {
+        let (address, len) = (self.address, len.min(self.len));
+        (self.address, self.len) = (address + len, self.len - len);
+        Self { address, len }
+    }
+
+    pub(crate) fn read(self, to: &mut [u8]) {
+        let from = ptr::with_exposed_provenance::<u8>(self.address);
+        // SAFETY: the job keeps the span valid, and `to` is other memory.
+        unsafe { from.copy_to_nonoverlapping(to.as_mut_ptr(), self.len.min(to.len())) };
+    }
+
+    /// For a span from [`Self::of_mut`].
+    pub(crate) fn write(self, from: &[u8]) {
+        let to = ptr::with_exposed_provenance_mut::<u8>(self.address);
+        // SAFETY: the job has the span to itself, and `from` is other memory.
+        unsafe { to.copy_from_nonoverlapping(from.as_ptr(), self.len.min(from.len())) };
+    }
+}
+
+type MayPin = Box<dyn Fn(Range<usize>) -> bool + Send + Sync>;
+
+struct Arena {
+    addresses: Range<usize>,
+    may_pin: MayPin,
+    /// By number; `None` while it is stale.
+    chunks: Mutex<BTreeMap<usize, Option<Arc<Pin>>>>,
+}
+
+/// A mapping that GPUs may pin, for as long as this lives.
+pub struct HostArena(Arc<Arena>);
+
+impl HostArena {
+    /// `addresses` begin at a page. `may_pin` is asked before a range of offsets is pinned, which makes all of it resident. It must
+    /// own the mapping, and is dropped after the last chunk is unpinned.
+    pub fn new(
+        addresses: Range<usize>,
+        may_pin: impl Fn(Range<usize>) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let arena = Arc::new(Arena {
+            addresses,
+            may_pin: Box::new(may_pin),
+            chunks: Mutex::default(),
+        });
+        ARENAS
+            .lock()
+            .insert(arena.addresses.start, Arc::clone(&arena));
+        Self(arena)
+    }
+
+    /// To be called after the pages at these offsets were returned to the kernel, and before they are used again.
+    pub fn released(&self, offsets: Range<usize>) {
+        let mut chunks = self.0.chunks.lock();
+        let touched = chunks.range_mut(offsets.start / PIN_BYTES..offsets.end.div_ceil(PIN_BYTES));
+        let pins: Vec<_> = touched.filter_map(|(_, pin)| pin.take()).collect();
+        // Dropping a pin can take the lock.
+        drop(chunks);
+        drop(pins);
+    }
+}
+
+impl Drop for HostArena {
+    fn drop(&mut self) {
+        ARENAS.lock().remove(&self.0.addresses.start);
+        self.released(0..self.0.addresses.len());
+    }
+}
+
+impl fmt::Debug for HostArena {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("HostArena").field(&self.0.addresses).finish()
+    }
+}
+
+/// A chunk that stays pinned while its arena or a copy holds it.
+pub(crate) struct Pin {
+    arena: Arc<Arena>,
+    number: usize,
+    addresses: Range<usize>,
+    /// The GPU whose context pinned it for all; `None` if the driver refused.
+    pinned_by: OnceLock<Option<Gpu>>,
+}
+
+impl Pin {
+    /// The chunk around an address, unless that is in no arena, stale or not to be pinned.
+    fn around(address: usize) -> Option<Arc<Self>> {
+        let arena = Arc::clone(ARENAS.lock().range(..=address).next_back()?.1);
+        let Range { start, end } = arena.addresses;
+        let number = (address < end).then_some((address - start) / PIN_BYTES)?;
+        let mut chunks = arena.chunks.lock();
+        if let Some(known) = chunks.get(&number) {
+            return known.clone();
+        }
+        let offsets = number * PIN_BYTES..(end - start).min((number + 1) * PIN_BYTES);
+        let pin = (arena.may_pin)(offsets.clone()).then(|| Self {
+            arena: Arc::clone(&arena),
+            number,
+            addresses: start + offsets.start..start + offsets.end,
+            pinned_by: OnceLock::new(),
+        });
+        let pin = Arc::new(pin?);
+        chunks.insert(number, Some(Arc::clone(&pin)));
+        Some(pin)
+    }
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        let (number, address) = (self.number, self.addresses.start);
+        let Some(Some(gpu)) = self.pinned_by.take() else {
+            self.arena.chunks.lock().remove(&number);
+            return;
+        };
+        // If its context fails first, the chunk stays stale and its addresses are never mapped anew.
+        let arena = ManuallyDrop::new(Arc::clone(&self.arena));
+        gpu.call_later(move |context| {
+            context.unpin(address)?;
+            let arena = ManuallyDrop::into_inner(arena);
+            arena.chunks.lock().remove(&number);
+            Ok(())
+        });
+    }
+}
+
+/// Moves from the host to the device that need no staging, and the pins to hold while they run. `None` unless all can be pinned.
+pub(crate) fn direct(
+    copies: &[(Span, u64)],
+    gpu: &Gpu,
+    context: &Context,
+) -> Option<(Vec<Move>, Vec<Arc<Pin>>)> {
+    let (mut moves, mut pins) = (Vec::with_capacity(copies.len()), Vec::<Arc<Pin>>::new());
+    for (mut span, mut to) in copies.iter().copied() {
+        while span.len > 0 {
+            if !(pins.last()).is_some_and(|pin| pin.addresses.contains(&span.address)) {
+                let pin = Pin::around(span.address)?;
+                let register = || context.pin(&pin.addresses).ok().map(|()| gpu.clone());
+                if pin.pinned_by.get_or_init(register).is_none() {
+                    gpu.shared().is_pinned.store(false, Relaxed);
+                    return None;
+                }
+                pins.push(pin);
+            }
+            // One copy must not span two pinned ranges.
+            let part = span.split_front(pins.last()?.addresses.end - span.address);
+            let (from, len) = (wide(part.address), wide(part.len));
+            moves.push(Move { from, to, len });
+            to += len;
+        }
+    }
+    Some((moves, pins))
+}
