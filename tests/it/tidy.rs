@@ -507,14 +507,15 @@ fn every_example_in_the_docs_is_run() {
 }
 
 #[test]
-fn the_readme_maps_every_crate_and_tests_the_whole_workspace() {
+fn the_book_maps_every_crate_and_the_readme_tests_the_whole_workspace() {
+    let map = fs::read_to_string(root().join("docs/architecture.md")).expect("the page");
     let readme = fs::read_to_string(root().join("README.md")).expect("README.md");
     let found: Vec<String> = ARROWS
         .iter()
-        .filter(|(member, _)| !readme.contains(&format!("`{member}/`")))
+        .filter(|(member, _)| !map.contains(&format!("`{member}/`")))
         .map(|(member, _)| (*member).to_owned())
         .collect();
-    assert_none("crates that the README's map lacks", &found);
+    assert_none("crates that the source map lacks", &found);
     assert!(
         readme.contains("cargo run --release -- demo"),
         "the README runs the demo"
