@@ -72,6 +72,13 @@ class Cache:
         return found, [self.blocks.popitem(last=False)[0] for _ in range(len(self.blocks) - self.capacity)]
 
 
+def first_token_floor(requests):
+    """The mean time to first token if every repeated block were a free hit, and no request waited for another."""
+    cache = Cache(sum(len(request.blocks) for request in requests))
+    new_tokens = (max(1, request.prompt_tokens - cache.use(request.blocks)[0] * BLOCK_TOKENS) for request in requests)
+    return sum(new_tokens) / len(requests) / PREFILL_TOKENS_PER_S
+
+
 class Engine:
     """Prefills one request at a time, in the order of arrival."""
 

@@ -14,6 +14,8 @@ use super::prefix::{Cache, Match, Prefixes};
 
 /// Uncached work also delays later requests, and evicts their prefixes, so it counts this many times more.
 const WORK_WEIGHT: f64 = 3.0;
+/// When every server has a queue, the delay reaches many more requests. This weight is added then, and fades with each idle server.
+const SATURATION_WEIGHT: f64 = 16.0;
 /// Loading from the shared cache, in percent of computing: on the machine that computed the prefix, and on another.
 const LOAD_PERCENT: (u64, u64) = (5, 15);
 /// The prefill speed until one is measured: 10 000 tokens a second.
@@ -197,6 +199,11 @@ impl Router {
                 .iter()
                 .filter_map(|it| self.servers.get(&it.server)),
         );
+        let queued = candidates
+            .iter()
+            .map(|it| f64::from(u8::from(load(it).pending > 0)));
+        let saturation = queued.sum::<f64>() / float(u64::try_from(candidates.len()).ok()?);
+        let weight = WORK_WEIGHT + SATURATION_WEIGHT * saturation.powi(8);
         let choices = candidates.iter().enumerate().map(|(index, address)| {
             let (server, Load { pending, active }) =
                 (self.servers.get(&address.server), load(address));
@@ -208,8 +215,7 @@ impl Router {
             // A few more active requests only break near ties. Thirty more outweigh a whole cached prompt.
             let excess = f64::from(active - idlest);
             let decoding = float(prompt.bytes) * (excess / 32.0 + excess * excess / 256.0);
-            let cost =
-                slowness * (float(pending) + float(work)) + WORK_WEIGHT * float(work) + decoding;
+            let cost = slowness * (float(pending) + float(work)) + weight * float(work) + decoding;
             let tie = xxh3_64_with_seed(
                 &address.server.to_le_bytes(),
                 prompt.digests.last().copied().unwrap_or(0),

@@ -40,6 +40,15 @@ fn a_prompt_follows_its_prefix_until_the_wait_there_costs_more() {
 }
 
 #[test]
+fn a_prompt_waits_longer_for_its_prefix_when_every_server_has_a_queue() {
+    let mut router = Router::default();
+    send(&mut router, 1, &prompt(0..10));
+    send(&mut router, 1, &prompt(100..150));
+    send(&mut router, 0, &prompt([200]));
+    assert_eq!(best(&router, &prompt(0..11)), (1, "prefix"));
+}
+
+#[test]
 fn many_decoding_requests_spread_a_common_prefix() {
     let mut router = Router::default();
     let spread_after = (0..100).position(|_| {
