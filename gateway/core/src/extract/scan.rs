@@ -25,14 +25,20 @@ pub(super) struct Scan {
 
 impl Scan {
     /// Takes the next bytes of the body.
-    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<(), Problem> {
+    pub(super) fn read(&mut self, mut bytes: &[u8]) -> Result<(), Problem> {
         self.bytes += bytes.len();
-        for byte in bytes {
+        loop {
+            if self.is_in_string && !self.is_escaped {
+                let plain = memchr::memchr2(b'"', b'\\', bytes).unwrap_or(bytes.len());
+                bytes = bytes.split_at(plain).1;
+            }
+            let Some(byte) = bytes.split_off_first() else {
+                break;
+            };
             match byte {
                 _ if self.is_escaped => self.is_escaped = false,
                 b'"' => self.is_in_string = !self.is_in_string,
                 b'\\' => self.is_escaped = self.is_in_string,
-                _ if self.is_in_string => {}
                 b',' => self.values += 1,
                 b'{' | b'[' => {
                     self.values += 1;

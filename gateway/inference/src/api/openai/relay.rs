@@ -3,15 +3,20 @@
 //! Only the fields that routing and caching need are read; the server validates the rest. Identifying fields and usage details
 //! that a server leaves out are filled in. A cached or shared response gets a new id, and counts its whole prompt as cached.
 
+use std::collections::BTreeMap;
+use std::fmt;
+
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
+use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::edge::Elsewhere;
-use ultrakv_gateway_core::extract::{Document, parse_json};
+use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::check_model;
@@ -146,15 +151,49 @@ impl Opened {
     }
 }
 
+/// The fields of a body, as their text. A prompt is scanned once this way, and not decoded.
+struct RawFields(BTreeMap<String, Box<RawValue>>);
+
+impl<'de> Deserialize<'de> for RawFields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(BTreeMap::new()))
+    }
+}
+
+impl<'de> Visitor<'de> for RawFields {
+    type Value = Self;
+
+    fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = fields.next_entry::<String, _>()? {
+            if self.0.contains_key(&name) {
+                return Err(de::Error::custom(format_args!("duplicate field `{name}`")));
+            }
+            self.0.insert(name, value);
+        }
+        Ok(self)
+    }
+}
+
 /// The request, and the client's salt.
 pub(super) fn read(
     processor: &Processor,
     api: Api,
     body: &[u8],
 ) -> Result<(RawRequest, Option<String>), Problem> {
-    let Document(document) = parse_json(body)?;
-    let mut fields = Fields::of(document)?;
-    if api.has_choices() {
+    let RawFields(raw) = parse_json(body)?;
+    // A value that cannot be read here, such as one nested too deeply, counts as one of the wrong type.
+    let read = ["model", "stream", "cache_salt"]
+        .into_iter()
+        .filter_map(|name| {
+            let value = serde_json::from_str(raw.get(name)?.get());
+            Some((name.to_owned(), value.unwrap_or_else(|_| json!([]))))
+        });
+    let mut fields = Fields::of(Value::Object(read.collect()))?;
+    if api.has_choices() && raw.get(api.prompt()).is_none_or(|it| it.get() == "null") {
         fields.required(api.prompt())?;
     }
     check_model(processor, &parameters::model(&mut fields)?)?;
@@ -162,7 +201,7 @@ pub(super) fn read(
     let request = RawRequest {
         api,
         server: None,
-        fields: parse_json(body)?,
+        fields: raw,
     };
     Ok((request, parameters::cache_salt(&mut fields)?))
 }

@@ -33,8 +33,9 @@ impl Prefixes {
     /// Prompts with different seeds share no prefix.
     pub(super) fn new<'a>(seed: u64, parts: impl IntoIterator<Item = &'a str>) -> Self {
         let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/\\".contains(byte);
-        let mut text = Vec::new();
-        for chunk in (parts.into_iter()).flat_map(|part| part.as_bytes().chunks(MEDIA_BYTES)) {
+        let parts: Vec<&[u8]> = parts.into_iter().map(str::as_bytes).collect();
+        let mut text = Vec::with_capacity(parts.iter().map(|part| part.len()).sum());
+        for chunk in parts.into_iter().flat_map(|part| part.chunks(MEDIA_BYTES)) {
             if chunk.len() == MEDIA_BYTES && chunk.iter().all(is_base64) {
                 text.extend(xxh3_64(chunk).to_le_bytes().into_iter().take(4));
             } else {

@@ -219,7 +219,13 @@ impl RawRequest {
             .iter()
             .map(|(name, value)| (name.as_str(), value))
             .filter(|(name, _)| *name != "cache_salt");
-        serde_json::to_vec(&fields.chain(added).collect::<BTreeMap<_, _>>()).unwrap_or_default()
+        let fields: BTreeMap<_, _> = fields.chain(added).collect();
+        // Each field has quotes, a colon and a comma.
+        let lengths = fields
+            .iter()
+            .map(|(name, value)| name.len() + value.get().len() + 4);
+        let mut body = Vec::with_capacity(lengths.sum::<usize>() + 2);
+        serde_json::to_writer(&mut body, &fields).map_or_else(|_| Vec::new(), |()| body)
     }
 }
 
