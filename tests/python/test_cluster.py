@@ -46,10 +46,16 @@ def test_the_node_of_this_machine_is_found_through_any_other(binary, tmp_path, m
         # The path that the seed names leads to this machine's node.
         (tmp_path / "0").unlink()
         (tmp_path / "0").symlink_to(tmp_path / "1")
-        with Client(clientlib.url(seed)) as client:
-            buffer = client.buffer(KIB)
-            assert client.namespace("volume").store(chain(1), [buffer]) == 1
-            assert [clientlib.maps_client_memory(node) for node in (seed, neighbour)] == [False, True]
+
+        def is_stored_through_shared_memory():
+            with Client(clientlib.url(seed)) as client:
+                buffer = client.buffer(KIB)
+                assert client.namespace("volume").store(chain(1), [buffer]) == 1
+                assert not clientlib.maps_client_memory(seed)
+                return clientlib.maps_client_memory(neighbour)
+
+        # Members learn each other's addresses and loads in the background.
+        clientlib.wait_until(is_stored_through_shared_memory, "a store on the neighbour")
 
 
 @pytest.fixture
