@@ -3,6 +3,8 @@
 //! Versions and expiry times are only recorded here. The slots' replicas decide what is written, when it expires and who may read
 //! it.
 
+mod listing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Bound;
@@ -11,12 +13,17 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub use self::listing::EntryCount;
+use self::listing::Listing;
 use crate::near;
 use crate::quota::EntryOwner;
 use crate::time::Now;
 
 /// What an entry is charged besides key and value: its record, its key's node, and its places in the orders of use and expiry.
 pub const ENTRY_OVERHEAD_BYTES: u64 = 256;
+
+/// A box with more entries is listed through an index.
+const UNORDERED_ENTRIES_MAX: usize = 64;
 
 /// A box of entries: keys of one box are ordered among themselves, listed together and cleared together. Numbered by the
 /// caller; it has nothing to do with the arenas of blocks.
@@ -129,6 +136,7 @@ pub(crate) fn hash(at: EntryBox, key: &[u8]) -> u64 {
 struct Content {
     keys: BTreeMap<Arc<[u8]>, EntryId>,
     due: BTreeSet<(Now, EntryId)>,
+    listing: Listing,
 }
 
 /// The entries of one owner.
@@ -238,6 +246,7 @@ impl Entries {
         self.index.insert_unique(hash, (hash, id), |it| it.0);
         let content = self.boxes.entry(at).or_default();
         content.keys.insert(Arc::clone(&key), id);
+        content.listing.insert(&key, id, entry.expires.is_some());
         self.set_due(at, id, None, entry.expires);
         self.occupy(id, (at, key), entry);
     }
@@ -247,6 +256,7 @@ impl Entries {
         self.clock += 1;
         if let Some(old) = self.vacate(id) {
             self.set_due(old.at, id, old.entry.expires, entry.expires);
+            self.count_ttl(old.at, &old.key, old.entry.expires, entry.expires);
             self.occupy(id, (old.at, old.key), entry);
         }
     }
@@ -282,8 +292,18 @@ impl Entries {
     pub(crate) fn set_expires(&mut self, id: EntryId, expires: Option<Now>) {
         if let Some(place) = self.places.get_mut(id.0).and_then(Option::as_mut) {
             let was = std::mem::replace(&mut place.entry.expires, expires);
-            let at = place.at;
+            let (at, key) = (place.at, Arc::clone(&place.key));
             self.set_due(at, id, was, expires);
+            self.count_ttl(at, &key, was, expires);
+        }
+    }
+
+    fn count_ttl(&mut self, at: EntryBox, key: &[u8], was: Option<Now>, is: Option<Now>) {
+        let change = i64::from(is.is_some()) - i64::from(was.is_some());
+        if change != 0
+            && let Some(content) = self.boxes.get_mut(&at)
+        {
+            content.listing.add(key, 0, change);
         }
     }
 
@@ -322,6 +342,8 @@ impl Entries {
         self.set_due(place.at, id, place.entry.expires, None);
         if let Some(content) = self.boxes.get_mut(&place.at) {
             content.keys.remove(&place.key);
+            let has_ttl = place.entry.expires.is_some();
+            content.listing.remove(&place.key, id, has_ttl);
             if content.keys.is_empty() {
                 self.boxes.remove(&place.at);
             }
@@ -426,6 +448,51 @@ impl Entries {
             .map(|(_, id)| id)
     }
 
+    /// The counts of these domains in a box; none if it is empty.
+    pub(crate) fn count<'a>(
+        &self,
+        at: EntryBox,
+        domains: impl Iterator<Item = &'a [u8]>,
+    ) -> impl Iterator<Item = EntryCount> {
+        let content = self.boxes.get(&at);
+        domains.map_while(move |domain| Some(content?.listing.count(domain)))
+    }
+
+    /// As [`crate::EntryTable::list`].
+    pub(crate) fn list(
+        &mut self,
+        (at, domain): (EntryBox, &[u8]),
+        from: u64,
+        mut visit: impl FnMut(u64, &[u8], &Entry) -> bool,
+    ) {
+        let Some(content) = self.boxes.get_mut(&at) else {
+            return;
+        };
+        if content.keys.len() > UNORDERED_ENTRIES_MAX && content.listing.order.is_none() {
+            let positions = content.keys.iter().map(|(key, id)| {
+                let (domain, position) = listing::position(key);
+                (domain, position, *id)
+            });
+            content.listing.order = Some(positions.collect());
+        }
+        let mut visit = |id: EntryId| {
+            let place = self.place(id)?;
+            let (name, (_, position)) = (
+                place.key.strip_prefix(domain)?,
+                listing::position(&place.key),
+            );
+            (position >= from).then(|| visit(position, name, &place.entry))
+        };
+        let hash = listing::domain_hash(domain);
+        match self.boxes.get(&at).and_then(|it| it.listing.order.as_ref()) {
+            Some(order) => {
+                let rest = (hash, from, EntryId(0))..=(hash, u64::MAX, EntryId(usize::MAX));
+                order.range(rest).find(|it| visit(it.2) == Some(false));
+            }
+            None => self.beginning(at, domain).for_each(|id| _ = visit(id)),
+        }
+    }
+
     pub(crate) fn range<'a>(
         &'a self,
         at: EntryBox,
@@ -453,6 +520,14 @@ impl Entries {
         let timed = places.clone().filter(|place| place.entry.expires.is_some());
         let due: usize = self.boxes.values().map(|content| content.due.len()).sum();
         assert_eq!(timed.count(), due);
+        for (at, content) in &self.boxes {
+            let mut listing = Listing::default();
+            listing.order = content.listing.order.as_ref().map(|_| BTreeSet::new());
+            for (key, id) in &content.keys {
+                listing.insert(key, *id, self.get(*id).unwrap().expires.is_some());
+            }
+            assert_eq!(listing, content.listing, "{at:?}");
+        }
         let cached = places.clone().filter(|place| !kept(place)).count();
         assert_eq!(cached, self.cached.len());
         let owned: usize = self.owned.values().map(|owned| owned.cached.len()).sum();

@@ -111,7 +111,7 @@ pub use checksum::Checksum;
 pub use codec::Codec;
 pub use effect::{Effect, Lent, Listed, PinOutcome, PutRefusal, Shrinkable};
 pub use entry::{
-    ENTRY_OVERHEAD_BYTES, Entry, EntryBox, EntryClass, EntryFull, EntryPage, EntryValue,
+    ENTRY_OVERHEAD_BYTES, Entry, EntryBox, EntryClass, EntryCount, EntryFull, EntryPage, EntryValue,
 };
 pub use event::{
     ArenaId, Event, LeaseId, Leeway, ListPage, Pin, Recast, ReservationId, ReserveBlock, Retain,

@@ -9,18 +9,18 @@ pub(crate) mod ticks;
 mod live;
 
 pub(crate) use host::EntryLog;
-pub use host::{EntryHost, HostLinks, HostPlan, Proposer, Roll, SlotWord, Tenured};
+pub use host::{EntryCounts, EntryHost, HostLinks, HostPlan, Proposer, Roll, SlotWord, Tenured};
 pub(crate) use host::{SlotCursor, SlotPage};
 pub use router::{
     EntryAck, EntryCall, EntryChange, EntryError, EntryFound, EntryOptions, EntryRefusal,
-    EntryReply, EntryRouter, EntryStep, SlotOwner,
+    EntryReply, EntryRouter, EntrySlots, EntryStep, SlotOwner,
 };
 #[cfg(feature = "sabotage")]
 pub use ultrakv_cluster_protocol::replica::Sabotage;
 pub use ultrakv_cluster_protocol::replica::{
     Answer, COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, Change, CopyEntry, Delay, Effect, Event, Found,
-    Full, Haste, JOINERS_MAX, Key, Log, LogImage, LogRecord, Message, NAME_BYTES_MAX, OnlyIf, Op,
-    Ownership, PARKED_MAX, PREPARED_BYTES_MAX, PREPARED_MAX, Page, Progress, Proposal,
-    RECORD_BYTES_MAX, Record, Refusal, Replica, Request, Rooms, Seq, Step, Store, Stored, Tenure,
-    Timing, Value, Version, Wanted, Why, Wish, World, wanted,
+    Full, GUARD_BYTES_MAX, GUARD_MARK, Haste, JOINERS_MAX, Key, Log, LogImage, LogRecord, Message,
+    NAME_BYTES_MAX, OnlyIf, Op, Ownership, PARKED_MAX, PREPARED_BYTES_MAX, PREPARED_MAX, Page,
+    Progress, Proposal, RECORD_BYTES_MAX, Record, Refusal, Replica, Request, Rooms, Seq, Step,
+    Store, Stored, Tenure, Timing, Value, Version, Wanted, Why, Wish, World, wanted,
 };

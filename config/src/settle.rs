@@ -313,7 +313,10 @@ fn derive(loaded: &mut Loaded) {
         cache.watermark_low = (cache.watermark_high - 0.1).max(0.0);
     }
     if !typed("cache.entry_bytes_max") {
-        cache.entry_bytes_max = cache.entry_bytes_max.min(cache.bytes_max / 8);
+        cache.entry_bytes_max = match loaded.settings.resp.bind {
+            Some(_) => cache.bytes_max / 2,
+            None => cache.entry_bytes_max.min(cache.bytes_max / 8),
+        };
     }
     let settings = &mut loaded.settings;
     if !typed("limits.upload_bytes_max") && typed("limits.body_bytes_max") {

@@ -3,6 +3,8 @@
 //! Addresses are bound first, so that a port conflict is found before anything runs. The main listener opens last and closes
 //! first, so that health checks work for as long as any request is served.
 
+mod resp;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -45,9 +47,10 @@ use ultrakv_gateway_core::stack::Stack;
 use ultrakv_gateway_inference::backend::{Model, Servers};
 use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_inference::stats::{GATHERERS_MAX, StatsSources};
-use ultrakv_gateway_kv::{BinaryProtocol, KvState, RespProtocol};
+use ultrakv_gateway_kv::{BinaryProtocol, KvState};
 use ultrakv_model::Engine;
 
+use self::resp::RESP;
 use crate::admin::quotas;
 use crate::backup::operation::Backups;
 use crate::backup::schedule;
@@ -78,9 +81,6 @@ const TASKS_LEAVE_TIME: Duration = Duration::from_secs(2);
 /// How often the recorder is swept.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 
-/// The RESP listener in errors, logs and metrics. No service has a name in upper case.
-const RESP: Door = Door::Service("RESP");
-
 /// What the gateway is started with.
 pub struct GatewayParts {
     /// The node whose tree the gateway's actors join.
@@ -101,7 +101,7 @@ pub struct GatewayParts {
 pub struct Gateway {
     http: OpenDoor,
     admin: OpenDoor,
-    resp: Option<OpenDoor>,
+    resp: Vec<OpenDoor>,
     services: BTreeMap<&'static str, OpenDoor>,
     tasks: Tasks,
     webhooks: Option<Webhooks>,
@@ -233,7 +233,7 @@ pub struct HeldDoors {
     http: BoundDoor,
     local: Option<LocalSocket>,
     admin: BoundDoor,
-    resp: Option<BoundDoor>,
+    resp: Vec<BoundDoor>,
     services: Vec<(Door, BoundDoor)>,
     catalogue: Catalogue,
     access: Access,
@@ -291,7 +291,7 @@ pub fn hold(settings: &Settings) -> Result<HeldDoors, StartError> {
     }
     Ok(HeldDoors {
         local: bind_local(settings, http.address())?,
-        resp: bind_resp(settings, &access)?,
+        resp: resp::bind_all(settings, &access)?,
         http,
         admin,
         services,
@@ -356,7 +356,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     let (http_limits, admin_limits) = (&settings.limits, admin_limits(&settings.limits));
     let certificates = Certificates::new(&settings, &cluster, http.tls(), admin.tls());
     let (http, admin) = (listen(Door::Http, http)?, listen(Door::Admin, admin)?);
-    let resp = resp.map(|bound| listen(RESP, bound)).transpose()?;
+    let resp = resp::listen_all(resp)?;
     let services = services.into_iter();
     let services = services.map(|(door, bound)| Ok((door, listen(door, bound)?)));
     let services = services.collect::<Result<Vec<_>, StartError>>()?;
@@ -435,14 +435,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         limits: limits.clone(),
         clock: clock.clone(),
     };
-    let resp = resp.map(|listening| {
-        let address = listening.address();
-        tracing::info!(%address, "the RESP listener is open");
-        let protocol = RespProtocol::new(kv.clone(), gate.clone(), address);
-        let runtime = protocol.runtime();
-        let _entered = runtime.enter();
-        listening.open_for(Arc::new(protocol), RespProtocol::FULL, clock.clone())
-    });
+    let resp = resp::open_all(resp, &kv, &gate);
     let http = http.with_binary(Arc::new(BinaryProtocol::new(kv.clone(), gate)), local);
     let routes = Routes { app, business, kv };
     let serve = |listening: ListeningDoor, door: Door, limits: Limits| {
@@ -501,7 +494,7 @@ impl Gateway {
     /// Where the RESP listener is, if there is one.
     #[must_use]
     pub fn resp(&self) -> Option<SocketAddr> {
-        self.resp.as_ref().map(OpenDoor::address)
+        self.resp.first().map(OpenDoor::address)
     }
 
     /// Where the services' own doors listen, by the services' names.
@@ -639,22 +632,6 @@ fn bind(
         address,
         source,
     })
-}
-
-/// The RESP listener, if it is set. It has the certificates of the main listener.
-fn bind_resp(settings: &Settings, access: &Access) -> Result<Option<BoundDoor>, StartError> {
-    let Some(address) = settings.resp.bind else {
-        return Ok(None);
-    };
-    let listens = DoorSettings {
-        bind: address,
-        ..settings.http.clone()
-    };
-    let limits = LimitSettings {
-        connections_max: settings.resp.connections_max,
-        ..settings.limits.clone()
-    };
-    bind(RESP, &listens, access, &limits, OpenConnections::default()).map(Some)
 }
 
 /// The Unix socket, unless it is switched off or the main listener would refuse its clients, which count as loopback.

@@ -51,7 +51,7 @@ const ARROWS: &[(&str, &str)] = &[
     ),
     (
         "node",
-        "actors cache cluster config gateway gpu lab model services",
+        "actors cache cluster config gateway gpu lab model services wire",
     ),
     (
         "tests",

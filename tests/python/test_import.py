@@ -6,6 +6,7 @@ import subprocess
 from urllib.parse import quote
 
 import clientlib
+import programs
 import pytest
 import redis
 import resplib
@@ -15,7 +16,7 @@ from disklib import Api
 @pytest.fixture
 def source():
     if not resplib.program("server"):
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("redis-server is missing; run tests/setup")
+        programs.missing("redis-server")
     with resplib.reference() as port, redis.Redis("127.0.0.1", port, db=2, protocol=2) as client:
         client.config_set("requirepass", "s3cret")
         yield client, f"redis://:s3cret@127.0.0.1:{port}/2"
@@ -31,12 +32,12 @@ def test_strings_are_copied_with_their_ttls_and_the_rest_is_listed(binary, own_n
     values = {f"key:{number}": os.urandom(number) for number in range(100)} | {"a/b?c=%41\n ñ": b"odd"}
     client.mset(values | {"present": "old", b"\xff": "x", "..": "x", "large": bytes(1 << 20)})
     client.set("session", "x", ex=1000)
-    client.hset("hash", "field", "x")
+    client.xadd("stream", {"field": "x"})
     api.entry("PUT", "present", b"newer")
 
     ended = run(binary, own_node, url)
     assert (ended.returncode, json.loads(ended.stdout)) == (1, {"copied": 102, "existing": 1, "gone": 0, "skipped": 4})
-    assert all(line in ended.stderr for line in ['"hash": it is a hash', '"large": it is larger', r'"\xff": its name', "read 100 %"])
+    assert all(line in ended.stderr for line in ['"stream": it is a stream', '"large": it is larger', r'"\xff": its name', "read 100 %"])
     assert {key: api.entry("GET", quote(key, safe=""))[1] for key in values} == values
     assert api.entry("GET", "present")[1] == b"newer"
     api.request("GET", "/v1/kv/entries/session")
@@ -45,6 +46,21 @@ def test_strings_are_copied_with_their_ttls_and_the_rest_is_listed(binary, own_n
 
     assert run(binary, own_node, url, "--match", "pre*", "--replace").returncode == 0
     assert api.entry("GET", "present")[1] == b"old"
+
+
+def test_collections_are_copied_into_the_named_database(binary, source):
+    def contents(client):
+        return client.hgetall("hash"), client.lrange("list", 0, -1), client.smembers("set"), client.zrange("zset", 0, -1, withscores=True)
+
+    client, url = source
+    client.hset("hash", mapping={"field": "", b"\xff": "x" * 300})
+    client.rpush("list", "b", "a", "b")
+    client.sadd("set", 1, "a")
+    client.zadd("zset", {"low": float("-inf"), "third": 1 / 3})
+    client.expire("set", 1000)
+    with resplib.start_node(binary) as node, redis.Redis("127.0.0.1", resplib.port(node), db=5, protocol=2) as ours:
+        assert run(binary, node, url, "--database", "5").returncode == 0
+        assert contents(ours) == contents(client) and 0 < ours.ttl("set") <= 1000
 
 
 def test_errors_have_codes_and_do_not_show_the_password(binary, node, source):

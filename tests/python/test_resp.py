@@ -10,6 +10,7 @@ import time
 
 import clientlib
 import misbehaving
+import programs
 import pytest
 import redis
 import resplib
@@ -21,9 +22,7 @@ OK = b"+OK\r\n"
 
 
 def program(name):
-    if found := resplib.program(name):
-        return found
-    return (pytest.fail if os.environ.get("CI") else pytest.skip)(f"redis-{name} is missing; run tests/setup")
+    return resplib.program(name) or programs.missing(f"redis-{name}")
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +48,11 @@ def test_random_commands_get_the_replies_of_a_real_server(port, reference, seed,
     resplib.compare(port, reference, seed, protocol, 120, tag)
 
 
+@pytest.mark.parametrize(("seed", "protocol", "tag"), [(4, 2, ""), (5, 3, "{t}")])
+def test_random_commands_on_collections_get_the_replies_of_a_real_server(port, reference, seed, protocol, tag):
+    resplib.compare(port, reference, seed, protocol, 250, tag, resplib.random_collection_command)
+
+
 def test_scan_keys_and_flush_agree_with_a_real_server(port, reference):
     with redis.Redis("127.0.0.1", port) as ours, redis.Redis("127.0.0.1", reference) as theirs:
         for client in (ours, theirs):
@@ -65,7 +69,7 @@ def test_redis_py_shares_entries_with_http(served, port, protocol):
         assert client.set("shared", 41, ex=1000) and client.incr("shared") == 42
         assert served.get("/v1/kv/entries/shared") == (200, b"42")
         assert 900 < client.ttl("shared") <= 1000
-        assert client.info()["server_name"] == "ultrakv" and client.config_get("databases") == {"databases": "1"}
+        assert client.info()["server_name"] == "ultrakv" and client.config_get("databases") == {"databases": "16"}
 
 
 def test_a_cluster_client_finds_its_keys(port):
@@ -84,11 +88,10 @@ def test_concurrent_increments_all_count(port):
         assert sorted(int(reply[1:]) for replies in pool.map(count, range(4)) for reply in replies) == list(range(1, 201))
 
 
-def test_a_transaction_changes_nothing_across_slots_or_after_a_watched_write(port):
+def test_a_transaction_changes_nothing_after_a_watched_write(port):
     with Raw(port) as client, Raw(port) as other:
-        assert client.pipeline([["MULTI"], ["SET", "one", 1], ["SET", "two", 2], ["EXEC"]])[-1].startswith(b"-CROSSSLOT")
-        assert (client.call("WATCH", "{one}w"), other.call("SET", "{one}w", 1)) == (OK, OK)
-        assert client.pipeline([["MULTI"], ["SET", "one", 1], ["EXEC"]])[-1] == b"*-1\r\n"
+        assert (client.call("WATCH", "watched"), other.call("SET", "watched", 1)) == (OK, OK)
+        assert client.pipeline([["MULTI"], ["SET", "one", 1], ["SET", "two", 2], ["EXEC"]])[-1] == b"*-1\r\n"
         assert client.call("EXISTS", "one", "two") == b":0\r\n"
 
 
@@ -99,7 +102,8 @@ def test_redis_cli_and_redis_benchmark(port):
         return ended.stdout
 
     assert (run("cli", "set", "cli", "a b"), run("cli", "-3", "get", "cli")) == ("OK\n", "a b\n")
-    assert len(run("benchmark", "-t", "ping,set,get,incr,mset", "-n", "64", "-c", "4", "-P", "4", "--csv").splitlines()) == 7
+    tests = "ping,set,get,incr,mset,lpush,sadd,hset,zadd"
+    assert len(run("benchmark", "-t", tests, "-n", "64", "-c", "4", "-P", "4", "--csv").splitlines()) == 11
 
 
 @pytest.mark.parametrize(("sent", "reply"), [
@@ -119,7 +123,8 @@ def test_malformed_input_closes_the_connection(port, sent, reply):
 def test_limits_have_codes_and_keep_the_connection(port):
     with Raw(port) as client:
         assert client.call("SET", "large", bytes(MIB // 2)) == OK
-        assert client.call("SET", "large", bytes(2 * MIB)).startswith(b"-ERR entry_too_large")
+        assert client.call("SET", "large", bytes(64 * MIB + 1)).startswith(b"-ERR value_too_large")
+        assert client.call("RPUSH", "long", *[bytes(MIB)] * 4).startswith(b"-ERR collection_too_large")
         assert client.call("GET", "k" * 513).startswith(b"-ERR name_invalid")
         assert client.call("MGET", *["large"] * 200).startswith(b"-ERR buffer_full")
         assert client.call("STRLEN", "large") == b":%d\r\n" % (MIB // 2)

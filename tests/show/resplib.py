@@ -3,6 +3,7 @@
 import contextlib
 import pathlib
 import random
+import re
 import shutil
 import socket
 import subprocess
@@ -75,7 +76,7 @@ class Raw:
         line = self.file.readline()
         if line[:1] in (b"$", b"=") and int(line[1:]) >= 0:
             return line + self.file.read(int(line[1:]) + 2)
-        if line[:1] in (b"*", b"%"):
+        if line[:1] in (b"*", b"%", b"~"):
             return line + b"".join(self.read() for _ in range(int(line[1:]) * (2 if line[:1] == b"%" else 1)))
         return line
 
@@ -121,7 +122,41 @@ def random_command(draw: random.Random, keys: list[str]) -> list:
     ])
 
 
-def compare(ours: int, theirs: int, seed: int, protocol: int, windows: int, tag: str = "{t}") -> int:
+def random_collection_command(draw: random.Random, keys: list[str]) -> list:
+    """The same for collections. No reply depends on the order of a set, which is not defined."""
+    pick = draw.choice
+    key, other, some = pick(keys), pick(keys), draw.choices(keys, k=draw.randint(1, 3))
+    item, second, third = draw.choices([b"", b"a", b"b", b"c", b"7", b"-3", b"\0\xff"], k=3)
+    first, last = draw.choices([0, 0, 1, 2, -1, -1, -2, 100, -100, "x"], k=2)
+    score, low, high = draw.choices([0, 1, 2.5, -4, "inf", "-inf", "(1", "nan"], k=3)
+    end, scores = pick(["LEFT", "right", "up"]), pick([[], ["WITHSCORES"]])
+    return pick([
+        [pick(["HSET", "HMSET"]), key, item, second, second, third],
+        [pick(["HSETNX", "HDEL", "HMGET", "SADD", "SADD", "SREM", "SMISMEMBER", "ZREM", "ZMSCORE", "HINCRBY"]), key, item, second],
+        [pick(["HGET", "HEXISTS", "HSTRLEN", "SISMEMBER", "ZSCORE", "ZRANK", "ZREVRANK", "LPOS"]), key, item],
+        [pick(["HGETALL", "HKEYS", "HVALS", "HLEN", "LLEN", "SCARD", "ZCARD", "LPOP", "RPOP", "ZPOPMIN", "TYPE", "BITCOUNT"]), key],
+        [pick(["LPUSH", "RPUSH", "RPUSH", "LPUSHX"]), key, item, second, third],
+        [pick(["LRANGE", "LTRIM", "ZRANGE", "ZREVRANGE", "ZREMRANGEBYRANK"]), key, first, last],
+        [pick(["LREM", "LSET"]), key, first, item],
+        pick([["LINDEX", key, pick([0, 1, -1, 9])], ["LINSERT", key, pick(["BEFORE", "after"]), item, second], ["LMOVE", key, other, end, "LEFT"]]),
+        [pick(["SUNIONSTORE", "SINTERSTORE", "SDIFFSTORE"]), key, *some],
+        ["ZADD", key, *pick([[], [], ["NX"], ["XX", "CH"], ["GT"], ["INCR"], ["NX", "LT"]]), score, item],
+        ["ZADD", key, 1, item, 3, second],
+        [pick(["ZRANGEBYSCORE", "ZREVRANGEBYSCORE"]), key, low, high, *scores, *pick([[], ["LIMIT", first, last]])],
+        [pick(["ZCOUNT", "ZREMRANGEBYSCORE"]), key, low, high],
+        [pick(["ZUNIONSTORE", "ZINTERSTORE"]), key, len(some), *some, *pick([[], ["AGGREGATE", "MAX"]])],
+        pick([[pick(["RENAME", "RENAMENX", "COPY", "RPOPLPUSH"]), key, other], ["SMOVE", key, other, item]]),
+        pick([["SETRANGE", key, pick([0, 3, -1]), item], ["SETBIT", key, pick([0, 9, -1]), pick([0, 1, 2])], ["DEL", key]]),
+    ])
+
+
+def is_same_reply(got: bytes, expected: bytes) -> bool:
+    """A command with a key of the wrong type and an invalid argument may get either error."""
+    parts = re.split(rb"-WRONGTYPE [^\r]*", got)
+    return got == expected or bool(re.fullmatch(rb"-(?:WRONGTYPE|ERR) [^\r]*".join(map(re.escape, parts)), expected))
+
+
+def compare(ours: int, theirs: int, seed: int, protocol: int, windows: int, tag: str = "{t}", command=random_command) -> int:
     """Sends the same pipelines to both ports and requires the same bytes back. Returns the number of commands."""
     draw, count = random.Random(seed), 0
     keys = [f"{tag}{seed}-{protocol}-{index}" for index in range(5)]
@@ -129,13 +164,12 @@ def compare(ours: int, theirs: int, seed: int, protocol: int, windows: int, tag:
         for client in (one, other):
             assert client.call("HELLO", protocol)[:1] == (b"%" if protocol == 3 else b"*")
         for _ in range(windows):
-            commands = [random_command(draw, keys) for _ in range(draw.randint(1, 12))]
-            if not tag:
-                commands = [words for words in commands if words[0] != "MSETNX"]
-            elif draw.random() < 0.3:
+            commands = [command(draw, keys) for _ in range(draw.randint(1, 12))]
+            if draw.random() < 0.3:
                 commands = [["MULTI"], *commands, [draw.choice(["EXEC", "EXEC", "EXEC", "DISCARD"])]]
             commands.append(["MGET", *keys])
             for words, got, expected in zip(commands, one.pipeline(commands), other.pipeline(commands), strict=True):
-                assert got == expected, f"seed {seed}: {words!r:.200} gave {got!r:.300}, not {expected!r:.300}, in {commands!r:.900}"
+                is_same = is_same_reply(got, expected)
+                assert is_same, f"seed {seed}: {words!r:.200} gave {got!r:.300}, not {expected!r:.300}, in {commands!r:.900}"
             count += len(commands)
     return count

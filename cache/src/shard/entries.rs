@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Shard;
 use crate::effect::Effect;
-use crate::entry::{Entry, EntryBox, EntryFull, EntryId, EntryPage, charge, hash};
+use crate::entry::{Entry, EntryBox, EntryCount, EntryFull, EntryId, EntryPage, charge, hash};
 use crate::time::Now;
 
 /// A shard's entries, for as long as one turn takes. Every write leaves the shard within its budget, as every event does; what it
@@ -197,6 +197,33 @@ impl EntryTable<'_> {
             };
             visit(rest, entry);
         }
+    }
+
+    /// Visits the entries of a domain, the first 32 bytes of their keys, whose position is at least `from`. A position is a hash
+    /// of the rest of the key. `visit` gets both, and returns false if it needs no higher position; a small box is visited whole,
+    /// in any order. This does not count as a use.
+    pub fn list(
+        &mut self,
+        at: EntryBox,
+        domain: &[u8],
+        from: u64,
+        visit: impl FnMut(u64, &[u8], &Entry) -> bool,
+    ) {
+        self.shard.entries.list((at, domain), from, visit);
+    }
+
+    /// The entries of each domain in a box; nothing for an empty box.
+    pub fn count<'a>(
+        &self,
+        at: EntryBox,
+        domains: impl Iterator<Item = &'a [u8]>,
+    ) -> impl Iterator<Item = EntryCount> {
+        self.shard.entries.count(at, domains)
+    }
+
+    /// What the entries of this key's owner are charged.
+    pub fn charged(&self, key: &[u8]) -> u64 {
+        self.shard.entries.bytes_owned(&crate::EntryOwner::of(key))
     }
 
     /// Keys of a box whose time is over, some at most, the longest over first. They stay readable: only their owner ends them.

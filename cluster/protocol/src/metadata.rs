@@ -41,8 +41,9 @@ pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};
 
 /// The newest commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]). Version 4 adds no command: it is [`crate::replica::GROUPS_SINCE`].
-pub const COMMANDS_VERSION: u16 = 4;
+/// ([`Command::since`]). Versions 4 and 5 add no command: they are [`crate::replica::GROUPS_SINCE`] and
+/// [`crate::replica::GUARDS_SINCE`].
+pub const COMMANDS_VERSION: u16 = 5;
 
 /// Bytes of a name, an address or a zone.
 pub const TEXT_BYTES_MAX: usize = 255;

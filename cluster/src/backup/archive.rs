@@ -19,7 +19,7 @@ use ultrakv_cache::{BlockHeader, BlockKey, ENTRY_OVERHEAD_BYTES, HEADER_BYTES};
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, KeySource, PinRecord, QuotaRecord, Sharing, TokenDigest, TokenRecord,
 };
-use ultrakv_cluster_protocol::replica::{NAME_BYTES_MAX, RECORD_BYTES_MAX};
+use ultrakv_cluster_protocol::replica::{GUARD_BYTES_MAX, NAME_BYTES_MAX, RECORD_BYTES_MAX};
 use ultrakv_config::StrategyOptions;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
@@ -346,7 +346,7 @@ impl Verifier {
             }
             (Record::Entry(entry), Some(domains)) if entry.domain < domains => {
                 if entry.name_bytes > payload.len().min(NAME_BYTES_MAX)
-                    || payload.len() > RECORD_BYTES_MAX
+                    || payload.len() > RECORD_BYTES_MAX + GUARD_BYTES_MAX
                 {
                     return Err(Damaged("an entry has an invalid length"));
                 }

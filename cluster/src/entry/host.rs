@@ -34,6 +34,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use self::log::EntryLog;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+pub use extension::count::EntryCounts;
 pub(super) use extension::direct::Direct;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
 pub(super) use extension::scan::{Names, SLOT_SHIFT, Scan};

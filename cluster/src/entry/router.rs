@@ -18,7 +18,7 @@ pub use batch::{EntryCall, EntryReply};
 use bytes::Bytes;
 pub use commit::{EntryChange, EntryStep};
 use metrics::{Histogram, counter, histogram};
-pub use query::SlotOwner;
+pub use query::{EntrySlots, SlotOwner};
 pub use request::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::telemetry::ROUTE;
@@ -26,7 +26,7 @@ use ultrakv_actors::{Domain, RequestError, telemetry};
 use ultrakv_cache::{EntryClass, entry_slot};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    Answer, Delay, Found, Key, OnlyIf, Op, Ownership, Refusal, Request, Version,
+    Answer, Delay, Found, GUARDS_SINCE, Key, OnlyIf, Op, Ownership, Refusal, Request, Version,
 };
 use ultrakv_cluster_transport::peer::{Parcel, PeerError, Refused};
 use ultrakv_wire::{Incarnation, NodeId};
@@ -148,6 +148,12 @@ impl EntryRouter {
     pub fn with_ack(&self, ack: EntryAck) -> Self {
         let inner = Arc::clone(&self.inner);
         Self { inner, ack }
+    }
+
+    /// Whether every member protects values that begin with [`super::GUARD_MARK`].
+    #[must_use]
+    pub fn has_guards(&self) -> bool {
+        self.inner.shared.view.load().version() >= GUARDS_SINCE
     }
 
     /// An entry.

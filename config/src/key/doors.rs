@@ -78,7 +78,7 @@ pub(super) const KEYS: &[Key] = &[
         "resp.advertise",
         Kind::Address,
         resp.advertise,
-        "Address where Redis cluster clients reach this node. Default: resp.bind, with the IP address of cluster.advertise in place of a wildcard."
+        "Address where Redis cluster clients reach this node. Default: resp.bind, with the IP address of cluster.advertise in place of a wildcard. Port 0, the default on loopback in a cluster, opens a second listener for them."
     ),
     setting!(
         "resp.connections_max",

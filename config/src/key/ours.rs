@@ -178,7 +178,7 @@ pub(super) const KEYS: &[Key] = &[
         0,
         BYTES_MAX,
         cache.entry_bytes_max,
-        "Part of bytes_max available to entries, including cached responses."
+        "Part of bytes_max available to entries, including cached responses. With resp.bind, the default is half of bytes_max."
     ),
     setting!(
         "cache.block_tokens",

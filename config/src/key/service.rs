@@ -190,9 +190,9 @@ const KEYS: &[ServiceKey] = &[
     ),
     setting!(
         "resp_values",
-        Kind::Choice(&["entries", "blocks"]),
+        Kind::Choice(&["entries", "allkeys-lru", "volatile-lru", "blocks"]),
         resp_values,
-        "What Redis clients store: entries (default), or blocks for LMCache."
+        "What Redis clients store: entries that are never evicted (default), entries under the eviction policy allkeys-lru or volatile-lru, or blocks for LMCache."
     ),
 ];
 

@@ -18,6 +18,7 @@ use utoipa_axum::routes;
 
 use crate::KvState;
 use crate::name::{Name, Scope};
+use crate::store::{Store, is_guarded};
 
 /// `kept` or `cached`.
 const CLASS: HeaderName = HeaderName::from_static("x-ultrakv-class");
@@ -62,11 +63,10 @@ enum Ack {
 
 /// What a request asks for, or else the default of the caller's service.
 fn ack(asked: Option<Ack>, state: &KvState, caller: &Caller) -> EntryAck {
-    let service = state.settings.services.get(&caller.service);
-    let default = service.and_then(|service| service.ack.as_deref());
-    match (asked, default) {
-        (Some(Ack::Disk), _) | (None, Some("disk")) => EntryAck::Disk,
-        _ => EntryAck::All,
+    match asked {
+        Some(Ack::All) => EntryAck::All,
+        Some(Ack::Disk) => EntryAck::Disk,
+        None => state.default_ack(&caller.service),
     }
 }
 
@@ -130,17 +130,20 @@ async fn get_entry(
     Scope(domain): Scope,
     Name(name): Name,
     AnswerBy(deadline): AnswerBy,
+    caller: Caller,
 ) -> Result<Response, Problem> {
-    let cluster = &state.cluster;
-    let found = cluster
-        .entry_get(&domain, name.as_bytes(), deadline)
-        .await?;
-    let EntryFound {
-        value,
-        version,
-        class,
-        ttl_ms,
-    } = found.ok_or_else(|| {
+    let entries = state.cluster.entries(ack(None, &state, &caller));
+    let store = Store::new(&state, &entries, &caller.service, deadline);
+    let found = store.get(&domain, name.as_bytes()).await?;
+    let (
+        EntryFound {
+            value,
+            version,
+            class,
+            ttl_ms,
+        },
+        has_tag,
+    ) = found.ok_or_else(|| {
         Problem::not_found("entry_missing", "there is no entry with that name").hint(
             "it was never written, was deleted, has expired or, if it is `cached`, was evicted",
         )
@@ -149,7 +152,7 @@ async fn get_entry(
     let headers = response.headers_mut();
     let octets = HeaderValue::from_static("application/octet-stream");
     headers.insert(header::CONTENT_TYPE, octets);
-    if let Some(tag) = tag(version) {
+    if let Some(tag) = tag(version).filter(|_| has_tag) {
         headers.insert(header::ETAG, tag);
     }
     let class = match class {
@@ -210,15 +213,24 @@ async fn put_entry(
         (Some(Class::Cached), _) => EntryAck::All,
         (_, asked) => ack(asked, &state, &caller),
     };
-    let options = EntryOptions {
-        class: params.class.unwrap_or_default().into(),
-        ttl_ms: params.ttl_ms,
-        only_if: condition(&headers)?,
+    if is_guarded(&body.bytes) {
+        let message = "the value begins with 16 bytes that the node reserves for itself";
+        return Err(Problem::bad_request("value_reserved", message)
+            .hint("encode the value, or give it a prefix"));
+    }
+    let (entries, key) = (state.cluster.entries(ack), name.as_bytes());
+    let put = |only_if| {
+        let options = EntryOptions {
+            class: params.class.unwrap_or_default().into(),
+            ttl_ms: params.ttl_ms,
+            only_if,
+        };
+        entries.put(&domain, key, body.bytes.clone(), options, deadline)
     };
-    let entries = state.cluster.entries(ack);
-    let value = body.bytes.clone();
-    let put = entries.put(&domain, name.as_bytes(), value, options, deadline);
-    let version = put.await?;
+    let store = Store::new(&state, &entries, &caller.service, deadline);
+    let version = store
+        .write_one((&domain, key), condition(&headers)?, put)
+        .await?;
     let body = serde_json::to_vec(&EntryPutAnswer { version }).unwrap_or_default();
     let mut response = response_with(body);
     let json = HeaderValue::from_static("application/json");
@@ -260,9 +272,13 @@ async fn delete_entry(
 ) -> Result<axum::Json<EntryDeleteAnswer>, Problem> {
     let only_if = condition(&headers)?;
     let entries = state.cluster.entries(ack(params.ack, &state, &caller));
-    let delete = entries.delete(&domain, name.as_bytes(), only_if, deadline);
+    let (store, key) = (
+        Store::new(&state, &entries, &caller.service, deadline),
+        name.as_bytes(),
+    );
+    let delete = |only_if| entries.delete(&domain, key, only_if, deadline);
     Ok(axum::Json(EntryDeleteAnswer {
-        deleted: delete.await?,
+        deleted: store.write_one((&domain, key), only_if, delete).await?,
     }))
 }
 

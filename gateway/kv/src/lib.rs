@@ -5,6 +5,7 @@ mod blocks;
 mod entries;
 pub mod name;
 mod resp;
+mod store;
 mod upload;
 
 use std::sync::Arc;
@@ -12,13 +13,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use ultrakv_actors::clock::Clock;
 use ultrakv_cache::Tips;
-use ultrakv_cluster::{ClusterHandle, NodeId};
+use ultrakv_cluster::{ClusterHandle, EntryAck, NodeId};
 use ultrakv_config::Settings;
 use utoipa_axum::router::OpenApiRouter;
 
 pub use crate::binary::BinaryProtocol;
 use crate::blocks::HeldLeases;
-pub use crate::resp::RespProtocol;
+pub use crate::resp::{RespProtocol, redis_entry};
+pub use crate::store::database_salt;
 use crate::upload::Pools;
 
 /// The state behind the storage APIs; cheap to clone.
@@ -75,6 +77,19 @@ impl KvState {
     #[must_use]
     pub fn blocks_leased(&self) -> usize {
         self.leases.blocks()
+    }
+
+    /// When a service's writes of entries are acknowledged, unless a request says.
+    fn default_ack(&self, service: &str) -> EntryAck {
+        match self
+            .settings
+            .services
+            .get(service)
+            .and_then(|it| it.ack.as_deref())
+        {
+            Some("disk") => EntryAck::Disk,
+            _ => EntryAck::All,
+        }
     }
 }
 

@@ -22,6 +22,9 @@ pub(crate) struct ImportArguments {
     /// The service that gets the entries. Default: the token's.
     #[arg(long, value_name = "SERVICE")]
     pub(crate) service: Option<String>,
+    /// The database that gets the keys, whichever the source's URL names.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..16))]
+    pub(crate) database: u8,
     /// Overwrite entries that exist.
     #[arg(long)]
     pub(crate) replace: bool,

@@ -1,4 +1,4 @@
-//! `ultrakv import`: copies the string keys of a Redis server into entries, through the HTTP API.
+//! `ultrakv import`: copies the keys of a Redis server into entries, through the HTTP API.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use reqwest::StatusCode;
 use serde::Serialize;
 use ultrakv_actors::{Clock, Deadline};
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
+use ultrakv_gateway::{database_salt, redis_entry};
 
 use crate::args::ImportArguments;
 use crate::client::{NodeClient, one_line, read_token};
@@ -23,6 +24,22 @@ const RETRIES_MAX: u32 = 120;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The longest name that the HTTP API takes.
 const KEY_BYTES_MAX: usize = 512;
+
+/// A type of value, and the commands that measure and read it. Their key follows the first word.
+struct Kind {
+    name: &'static str,
+    length: &'static str,
+    read: &'static str,
+}
+
+#[rustfmt::skip]
+const KINDS: [Kind; 5] = [
+    Kind { name: "string", length: "STRLEN", read: "GET" },
+    Kind { name: "hash", length: "HLEN", read: "HGETALL" },
+    Kind { name: "list", length: "LLEN", read: "LRANGE 0 -1" },
+    Kind { name: "set", length: "SCARD", read: "SMEMBERS" },
+    Kind { name: "zset", length: "ZCARD", read: "ZRANGE 0 -1 WITHSCORES" },
+];
 
 #[derive(Default, Serialize)]
 struct Report {
@@ -137,61 +154,76 @@ impl Import<'_> {
     }
 
     /// The reply to a command for each key.
-    fn each<T: FromRedisValue>(
+    fn each<'k, T: FromRedisValue>(
         &mut self,
-        command: &str,
-        keys: &[Vec<u8>],
+        commands: impl Iterator<Item = (&'static str, &'k Vec<u8>)>,
     ) -> Result<Vec<T>, Failure> {
-        if keys.is_empty() {
-            return Ok(Vec::new());
-        }
         let mut pipeline = redis::pipe();
-        for key in keys {
-            pipeline.cmd(command).arg(key.as_slice());
+        for (command, key) in commands {
+            let mut words = command.split(' ');
+            pipeline
+                .cmd(words.next().unwrap_or(command))
+                .arg(key.as_slice());
+            words.for_each(|word| _ = pipeline.arg(word));
+        }
+        if pipeline.is_empty() {
+            return Ok(Vec::new());
         }
         pipeline.query(&mut self.source).map_err(source_failed)
     }
 
     /// The keys that can become entries. The others are counted and listed.
     fn read(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Entry>, Failure> {
-        let mut strings = Vec::new();
-        for (key, kind) in keys.iter().zip(self.each::<String>("TYPE", keys)?) {
-            match kind.as_str() {
-                "none" => self.report.gone += 1,
-                "string" if is_name(key) => strings.push(key.clone()),
-                "string" => self.skip(
+        let (kinds, mut known) = (
+            self.each::<String>(keys.iter().map(|key| ("TYPE", key)))?,
+            Vec::new(),
+        );
+        for (key, kind) in keys.iter().zip(kinds) {
+            match KINDS.iter().find(|it| it.name == kind) {
+                Some(kind) if is_name(key) => known.push((key, kind)),
+                Some(_) => self.skip(
                     key,
                     "its name is not 1 to 512 bytes of UTF-8, or is . or ..",
                 ),
-                _ => self.skip(key, &format!("it is a {}", one_line(&kind))),
+                None if kind == "none" => self.report.gone += 1,
+                None => self.skip(key, &format!("it is a {}", one_line(&kind))),
             }
         }
-        let (lengths, mut fitting) = (self.each::<usize>("STRLEN", &strings)?, Vec::new());
-        for (key, length) in strings.into_iter().zip(lengths) {
-            if key.len().saturating_add(length) <= RECORD_BYTES_MAX {
-                fitting.push(key);
-            } else {
-                self.skip(&key, "it is larger than 1 MiB");
-            }
-        }
-        let values = self.each::<Option<Vec<u8>>>("GET", &fitting)?;
-        let ttls = self.each::<i64>("PTTL", &fitting)?;
+        let lengths = self.each::<usize>(known.iter().map(|(key, kind)| (kind.length, *key)))?;
+        let mut lengths = lengths.into_iter();
+        known.retain(|(key, _)| self.fits(key, lengths.next().unwrap_or(0)));
+        let values =
+            self.each::<redis::Value>(known.iter().map(|(key, kind)| (kind.read, *key)))?;
+        let ttls = self.each::<i64>(known.iter().map(|(key, _)| ("PTTL", *key)))?;
         let mut entries = Vec::new();
-        for ((key, value), ttl_ms) in fitting.into_iter().zip(values).zip(ttls) {
+        for (((key, kind), value), ttl_ms) in known.into_iter().zip(values).zip(ttls) {
+            let elements = flatten(value);
             // PTTL answers -2 for a missing key, and -1 for one without a TTL.
-            let Some(value) = value.filter(|_| ttl_ms != -2) else {
+            let exists = ttl_ms != -2 && !elements.is_empty();
+            let Some(value) = redis_entry(kind.name, elements).filter(|_| exists) else {
                 self.report.gone += 1;
                 continue;
             };
-            let ttl = u64::try_from(ttl_ms).ok().map(Duration::from_millis);
-            let expires = ttl.map(|ttl| self.clock.deadline(ttl));
-            entries.push(Entry {
-                key,
-                value,
-                expires,
-            });
+            if self.fits(key, value.len()) {
+                let ttl = u64::try_from(ttl_ms).ok().map(Duration::from_millis);
+                let (key, expires) = (key.clone(), ttl.map(|ttl| self.clock.deadline(ttl)));
+                entries.push(Entry {
+                    key,
+                    value,
+                    expires,
+                });
+            }
         }
         Ok(entries)
+    }
+
+    /// Skips the key if it does not.
+    fn fits(&mut self, key: &[u8], value_bytes: usize) -> bool {
+        let fits = key.len().saturating_add(value_bytes) <= RECORD_BYTES_MAX;
+        if !fits {
+            self.skip(key, "it is larger than 1 MiB");
+        }
+        fits
     }
 
     fn skip(&mut self, key: &[u8], reason: &str) {
@@ -204,6 +236,8 @@ impl Import<'_> {
     async fn write(&self, entry: &Entry) -> Result<Option<StatusCode>, Failure> {
         let (service, replace) = (self.arguments.service.as_deref(), self.arguments.replace);
         let mut headers = Vec::from_iter(service.map(|name| ("x-ultrakv-service", name)));
+        let salt = database_salt(self.arguments.database);
+        headers.extend(salt.as_deref().map(|salt| ("x-ultrakv-salt", salt)));
         headers.extend((!replace).then_some(("if-none-match", "*")));
         let (name, mut retries) = (percent_encode(&entry.key, NON_ALPHANUMERIC), 0);
         loop {
@@ -227,6 +261,22 @@ impl Import<'_> {
                 _ => return Err(answer.refusal()),
             }
         }
+    }
+}
+
+/// The strings of a reply in RESP 2 or 3.
+fn flatten(value: redis::Value) -> Vec<Vec<u8>> {
+    use redis::Value::{Array, BulkString, Double, Map, Set};
+    match value {
+        BulkString(bytes) => vec![bytes],
+        Double(number) => vec![number.to_string().into_bytes()],
+        Array(items) | Set(items) => items.into_iter().flat_map(flatten).collect(),
+        Map(pairs) => pairs
+            .into_iter()
+            .flat_map(<[_; 2]>::from)
+            .flat_map(flatten)
+            .collect(),
+        _ => Vec::new(),
     }
 }
 

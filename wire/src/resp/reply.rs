@@ -155,17 +155,20 @@ impl Output {
         }
     }
 
-    fn line(&mut self, marker: u8, text: &str) {
+    /// Appends a marker and a text that has no line end.
+    pub fn line(&mut self, marker: u8, text: &str) {
         self.tail.put_u8(marker);
         self.tail.extend_from_slice(text.as_bytes());
         self.tail.extend_from_slice(b"\r\n");
     }
 
-    fn number(&mut self, marker: u8, number: impl itoa::Integer) {
+    /// Appends a marker and a number.
+    pub fn number(&mut self, marker: u8, number: impl itoa::Integer) {
         self.line(marker, itoa::Buffer::new().format(number));
     }
 
-    fn string(&mut self, marker: u8, pieces: &[Bytes]) {
+    /// Appends a marker, and a string with its length.
+    pub fn string(&mut self, marker: u8, pieces: &[Bytes]) {
         self.number(marker, pieces.iter().map(Bytes::len).sum::<usize>());
         for piece in pieces {
             if piece.len() <= COPY_BYTES_MAX {

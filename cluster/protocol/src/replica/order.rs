@@ -4,14 +4,13 @@
 use ultrakv_cache::{EntryClass, Now};
 
 use super::environment::World;
+use super::guard::{bytes_max, is_guarded};
 use super::machine::{Replica, Role};
 use super::message::Effect;
 use super::owner::{PARKED_MAX, Parked, Serving};
 use super::prepared::{List, Prepared};
 use super::request::{Answer, Delay, OnlyIf, Op, Refusal, Request};
-use super::types::{
-    Change, Key, NAME_BYTES_MAX, RECORD_BYTES_MAX, Record, Stored, Version, entry_bytes,
-};
+use super::types::{Change, Key, NAME_BYTES_MAX, Record, Stored, Version, entry_bytes};
 
 /// Entries whose time is over that one tick ends, at most.
 const EXPIRED_MAX: usize = 64;
@@ -119,7 +118,7 @@ impl Replica {
             return Err(Denied::Condition(Refusal::Condition { version }));
         }
         if let Change::Put { value, .. } = &change {
-            self.check_room(&key, value.len(), state.as_ref(), world, effects)?;
+            self.check_room(&key, value, state.as_ref(), world, effects)?;
         }
         let is_sole = self.is_sole();
         let number = if is_sole {
@@ -162,12 +161,13 @@ impl Replica {
     fn check_room(
         &mut self,
         key: &Key,
-        value_bytes: usize,
+        value: &[u8],
         state: Option<&Stored>,
         world: &mut World<'_>,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        if key.name.len().saturating_add(value_bytes) > RECORD_BYTES_MAX {
+        let value_bytes = value.len();
+        if key.name.len().saturating_add(value_bytes) > bytes_max(value) {
             return Err(Refusal::TooLarge);
         }
         // A cached entry may have given way elsewhere, and needs its room again.
@@ -280,6 +280,7 @@ fn change_of(op: Op) -> (Change, OnlyIf) {
 
 pub(super) fn holds(only_if: OnlyIf, stored: Option<&Stored>) -> bool {
     match only_if {
+        OnlyIf::Always | OnlyIf::Present if stored.is_some_and(|it| is_guarded(&it.value)) => false,
         OnlyIf::Always => true,
         OnlyIf::Absent => stored.is_none(),
         OnlyIf::Present => stored.is_some(),

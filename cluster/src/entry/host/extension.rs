@@ -3,6 +3,7 @@
 //! Everything runs within the shard's step, so nothing here waits. Requests and replication messages arrive in batches, and
 //! responses and outgoing messages are sent at the end of the step.
 
+pub(super) mod count;
 pub(super) mod direct;
 mod disk;
 pub(super) mod export;
@@ -24,8 +25,8 @@ use ultrakv_actors::{
 use ultrakv_cache::{EntryBox, Now};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    Answer, CopyEntry, Effect, Event, Message, Ownership, Replica, Request, Rooms, Wanted, Wish,
-    World, haste, is_going, is_moving, wanted,
+    Answer, CopyEntry, Effect, Event, Key, Message, Ownership, Replica, Request, Rooms, Wanted,
+    Wish, World, haste, is_going, is_moving, wanted,
 };
 use ultrakv_wire::{Incarnation, NodeId};
 
@@ -88,6 +89,8 @@ pub(super) enum ExtensionMsg {
     Window(window::Window),
     /// A client lists names.
     Scan(scan::Scan, oneshot::Sender<scan::Names>),
+    /// A client counts the entries of these keys' domains.
+    Count(Vec<Key>, oneshot::Sender<count::EntryCounts>),
     /// What replicas of a peer say.
     Notes(Vec<Note>),
     /// A backup reads entries.
@@ -604,6 +607,9 @@ impl ShardGuest for ShardExtension {
                     clients += self.admit_window(window, &permit, &mut windows, world.now);
                 }
                 ExtensionMsg::Scan(scan, reply) => drop(reply.send(self.scan(&scan, world))),
+                ExtensionMsg::Count(domains, reply) => {
+                    drop(reply.send(self.count(&domains, world)))
+                }
                 ExtensionMsg::Notes(notes) => self.said.push_back((notes.into_iter(), permit)),
                 ExtensionMsg::Export(export) => self.export(export, world),
                 ExtensionMsg::Retire { tag, reply } => self.retire(tag, reply),

@@ -89,6 +89,16 @@ impl EntryRouter {
         calls: Vec<(Bytes, EntryCall)>,
         deadline: Deadline,
     ) -> Vec<Result<EntryReply, EntryError>> {
+        self.run_all(domain, &calls, deadline).await
+    }
+
+    /// As [`Self::batch`], for a caller that keeps the calls.
+    pub async fn run_all(
+        &self,
+        domain: &Domain,
+        calls: &[(Bytes, EntryCall)],
+        deadline: Deadline,
+    ) -> Vec<Result<EntryReply, EntryError>> {
         let inner = &*self.inner;
         let watch = inner.clock.stopwatch();
         let scope = Key::of(domain, &[]);
@@ -104,7 +114,7 @@ impl EntryRouter {
             .shared
             .serve_now(&scope, &mut direct, self.ack, deadline);
         let (mut replies, mut rest) = (Vec::with_capacity(calls.len()), Vec::new());
-        for (index, (call, (_, kind))) in direct.into_iter().zip(&calls).enumerate() {
+        for (index, (call, (_, kind))) in direct.into_iter().zip(calls).enumerate() {
             if let Some(Concluded::Yes(outcome)) = call.answer.map(concluded) {
                 replies.push(outcome.map(|outcome| kind.reply(outcome)));
             } else {

@@ -1,4 +1,4 @@
-//! Queries about more than one slot: the names of a domain's entries, and the RESP addresses of the slots' owners.
+//! Queries about more than one slot: the names and the number of a domain's entries, and the RESP addresses of the slots' owners.
 //!
 //! # Shape
 //! Kind `Entry`; header `{query: true}`; payload: the [`Query`] as MessagePack. The response has kind `Answer` and the same header.
@@ -21,7 +21,7 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
 use super::{EntryError, EntryRouter, WAIT_MS_MAX};
-use crate::entry::host::{Names, SLOT_SHIFT, Scan, packed};
+use crate::entry::host::{EntryCounts, Names, SLOT_SHIFT, Scan, packed};
 use crate::handle::ClusterHandle;
 
 /// How long a node may take to answer a query.
@@ -44,6 +44,18 @@ enum Query {
     Scan(Scan),
     /// The response is the address as text, if there is one.
     RespAddress,
+    /// Each key stands for its domain. The response is an [`EntryCounts`].
+    Count(Vec<Key>),
+}
+
+/// The slots that a query covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EntrySlots {
+    /// Those of the whole cluster.
+    All,
+    /// Those that this node owns.
+    Own,
 }
 
 /// Neighbouring slots with one owner.
@@ -75,6 +87,10 @@ impl EntryRouter {
                 let names = shared.scan(&scan, deadline).await;
                 pack(Kind::Answer, &names)
             }
+            Query::Count(domains) => {
+                let deadline = self.inner.clock.deadline(QUERY_WITHIN);
+                pack(Kind::Answer, &shared.count(&domains, deadline).await)
+            }
             Query::RespAddress => {
                 let address = *shared.resp_address.lock();
                 pack(Kind::Answer, &address.map(|it| it.to_string()))
@@ -96,10 +112,48 @@ impl EntryRouter {
         rmp_serde::from_slice(&response.payload).ok()
     }
 
-    /// As [`ClusterHandle::entry_scan`].
-    pub(crate) async fn scan(
+    /// Counts the entries of domains. Only `bytes` is always this node's own.
+    ///
+    /// # Errors
+    /// [`EntryError::Unavailable`] if a slot is not served at the moment, or its owner is not upgraded yet.
+    pub async fn count(
         &self,
-        domain: &Domain,
+        domains: &[Domain],
+        slots: EntrySlots,
+        deadline: Deadline,
+    ) -> Result<EntryCounts, EntryError> {
+        let keys: Vec<Key> = domains.iter().map(|it| Key::of(it, &[])).collect();
+        let (shared, me) = (&self.inner.shared, self.inner.me);
+        let mut counts = shared.count(&keys, deadline).await;
+        let mut expected = usize::from(SLOT_COUNT);
+        if slots == EntrySlots::Own {
+            let is_own = |slot: &u16| self.owner(*slot) == Some(me);
+            expected = (0..SLOT_COUNT).filter(is_own).count();
+        } else if counts.slots < expected {
+            let (roll, bytes) = (shared.words.roll(), counts.bytes);
+            let others = roll.alive.iter().filter(|node| **node != me);
+            let asked = others.map(|node| self.query(*node, Query::Count(keys.clone()), deadline));
+            for part in join_all(asked.collect::<Vec<_>>()).await {
+                counts.merge(part.unwrap_or_default());
+            }
+            counts.bytes = bytes;
+        }
+        let counts = Some(counts).filter(|it| it.slots == expected);
+        counts.ok_or(EntryError::Unavailable)
+    }
+
+    fn owner(&self, slot: u16) -> Option<NodeId> {
+        let word = self.inner.shared.words.get(slot)?;
+        Some(word.ownership.owner()?.node)
+    }
+
+    /// As [`ClusterHandle::entry_scan`], for these slots.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn scan(
+        &self,
+        (domain, slots): (&Domain, EntrySlots),
         cursor: u64,
         count: usize,
         deadline: Deadline,
@@ -114,7 +168,7 @@ impl EntryRouter {
             count: count.max(SCAN_COUNT_MIN),
         };
         loop {
-            let names = self.scan_owners(&scan, deadline).await;
+            let names = self.scan_owners(&scan, slots, deadline).await;
             if names.until > cursor || names.until == end {
                 let found = names.found.into_iter().map(|(_, name)| Bytes::from(name));
                 return Ok((names.until % end, found.collect()));
@@ -128,18 +182,19 @@ impl EntryRouter {
     }
 
     /// Asks the owners of the next slots. The page ends before the first slot that could not be read.
-    async fn scan_owners(&self, scan: &Scan, deadline: Deadline) -> Names {
+    async fn scan_owners(&self, scan: &Scan, which: EntrySlots, deadline: Deadline) -> Names {
         let first = u16::try_from(scan.from >> SLOT_SHIFT).unwrap_or(SLOT_COUNT);
         let mut end = first.saturating_add(SCAN_SLOTS_MAX).min(SLOT_COUNT);
         let mut parts: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
         let slots = first..end;
         for slot in slots {
-            let word = self.inner.shared.words.get(slot);
-            let Some(owner) = word.and_then(|word| word.ownership.owner()) else {
+            let Some(owner) = self.owner(slot) else {
                 end = slot;
                 break;
             };
-            parts.entry(owner.node).or_default().push(slot);
+            if which == EntrySlots::All || owner == self.inner.me {
+                parts.entry(owner).or_default().push(slot);
+            }
         }
         let mut asked = Vec::with_capacity(parts.len());
         for (node, slots) in parts {
@@ -179,7 +234,7 @@ impl ClusterHandle {
     ) -> Result<(u64, Vec<Bytes>), EntryError> {
         self.inner
             .entries
-            .scan(domain, cursor, count, deadline)
+            .scan((domain, EntrySlots::All), cursor, count, deadline)
             .await
     }
 
@@ -241,6 +296,7 @@ mod tests {
         crate::golden::check::<Head>("entry.query.head", rmp_serde::to_vec_named);
         crate::golden::check::<Query>("entry.query", rmp_serde::to_vec_named);
         crate::golden::check::<Names>("entry.query.names", rmp_serde::to_vec_named);
+        crate::golden::check::<EntryCounts>("entry.query.counts", rmp_serde::to_vec_named);
         crate::golden::check::<Option<String>>("entry.query.address", rmp_serde::to_vec_named);
     }
 }

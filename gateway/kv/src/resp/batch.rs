@@ -1,18 +1,20 @@
 //! Sends plain reads and writes of entries to their shards together.
 //!
-//! The calls of a batch have no order, so it holds only reads or only writes, and one write of a key at most.
+//! The calls of a batch have no order, so it holds only reads or only writes, and one write of a key at most. A call that meets
+//! anything but a plain string is repeated as a transaction.
 
 use bytes::Bytes;
+use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 use ultrakv_cluster::{EntryCall, EntryError, EntryOptions, EntryReply, OnlyIf};
-use ultrakv_wire::resp::Reply;
 
 use super::command::Command;
 use super::error::failed;
 use super::memory::Budget;
 use super::options::{Condition, Options};
-use super::strings::flag;
-use super::transaction::ttl_ms;
-use super::{Outcome, Scope};
+use super::snapshot::wrong_type;
+use super::value::is_plain;
+use super::{Outcome, Reply, Scope, transaction};
+use crate::store::ttl_ms;
 
 /// With the largest entries, the replies of a batch fill one buffer.
 const CALLS_MAX: usize = 64;
@@ -34,7 +36,7 @@ impl Call {
         }
         // The clock is read only for a command that can have a time.
         let now_ms = if arguments.len() > 2 {
-            scope.now_ms()
+            scope.store().now_ms()
         } else {
             0
         };
@@ -48,12 +50,17 @@ impl Call {
             Condition::Equal(_) => return Ok(None),
         };
         let has_expired = options.expires.is_some_and(|at| at <= now_ms);
-        if options.keeps_ttl || options.returns_old || has_expired {
+        if options.keeps_ttl || options.returns_old || has_expired || !fits(key, value) {
             return Ok(None);
         }
         let mut stored = EntryOptions::kept(ttl_ms(options.expires, now_ms));
         stored.only_if = only_if;
-        Ok(Some(Self::put(key, value, stored, name == "setnx")))
+        Ok(Some(Self::put(
+            scope,
+            [key, value],
+            stored,
+            name == "setnx",
+        )))
     }
 
     /// What `GET`, `MGET`, `EXISTS`, `DEL` or `UNLINK` does with one key.
@@ -71,7 +78,13 @@ impl Call {
         }
     }
 
-    fn put(key: &Bytes, value: &Bytes, options: EntryOptions, is_counted: bool) -> Self {
+    fn put(
+        scope: &Scope<'_>,
+        [key, value]: [&Bytes; 2],
+        mut options: EntryOptions,
+        is_counted: bool,
+    ) -> Self {
+        options.class = scope.policy.class(options.class, options.ttl_ms.is_some());
         let value = value.clone();
         Self {
             name: key.clone(),
@@ -79,6 +92,43 @@ impl Call {
             is_counted,
         }
     }
+}
+
+/// Whether a string is one entry as it is.
+fn fits(key: &[u8], value: &[u8]) -> bool {
+    key.len() + value.len() <= RECORD_BYTES_MAX && is_plain(value)
+}
+
+/// Runs a call as its command.
+async fn repeat(
+    scope: &Scope<'_>,
+    (key, call): &(Bytes, EntryCall),
+    is_counted: bool,
+    budget: &mut Budget,
+) -> Outcome {
+    let name = match call {
+        EntryCall::Get if is_counted => "exists",
+        EntryCall::Get => "get",
+        EntryCall::Put { .. } if is_counted => "setnx",
+        EntryCall::Put { .. } => "set",
+        EntryCall::Delete { .. } => "del",
+    };
+    let mut words = vec![name.into(), key.clone()];
+    if let EntryCall::Put { value, options } = call {
+        words.push(value.clone());
+        match options.only_if {
+            OnlyIf::Absent if !is_counted => words.push("nx".into()),
+            OnlyIf::Present => words.push("xx".into()),
+            _ => {}
+        }
+        words.extend(
+            options
+                .ttl_ms
+                .into_iter()
+                .flat_map(|ms| ["px".into(), ms.to_string().into()]),
+        );
+    }
+    transaction::run_one(scope, &Command::parse(words)?, budget).await
 }
 
 #[derive(Default)]
@@ -119,19 +169,37 @@ impl Batch {
         budget: &mut Budget,
         sink: &mut (dyn FnMut(Reply) + Send),
     ) {
-        let capacity = self.calls.len();
-        let calls = std::mem::replace(&mut self.calls, Vec::with_capacity(capacity));
-        let results = scope.entries.batch(&scope.domain, calls, scope.deadline);
+        let (service, mut lookups) = (scope.service, (0, 0));
+        let results = service
+            .entries
+            .run_all(&scope.domain, &self.calls, scope.deadline);
         let results = results.await;
         for &(index, is_counted) in &self.replies {
+            let is_plain = match results.get(index) {
+                Some(Ok(EntryReply::Found(Some(found)))) => is_plain(&found.value),
+                Some(Err(EntryError::Conflict { version })) => version.is_none(),
+                _ => true,
+            };
+            if !is_plain && let Some(call) = self.calls.get(index) {
+                let reply = Box::pin(repeat(scope, call, is_counted, budget)).await;
+                sink(reply.unwrap_or_else(|error| error));
+                continue;
+            }
+            if let Some(Ok(EntryReply::Found(found))) = results.get(index) {
+                *if found.is_some() {
+                    &mut lookups.0
+                } else {
+                    &mut lookups.1
+                } += 1;
+            }
             let reply = match results.get(index) {
-                Some(Ok(EntryReply::Found(found))) if is_counted => flag(found.is_some()),
+                Some(Ok(EntryReply::Found(found))) if is_counted => Reply::flag(found.is_some()),
                 Some(Ok(EntryReply::Found(Some(found)))) => Reply::Bulk(found.value.clone()),
                 Some(Ok(EntryReply::Found(None))) => Reply::Null,
-                Some(Ok(EntryReply::Written(_))) if is_counted => flag(true),
+                Some(Ok(EntryReply::Written(_))) if is_counted => Reply::flag(true),
                 Some(Ok(EntryReply::Written(_))) => Reply::OK,
-                Some(Ok(EntryReply::Deleted(existed))) => flag(*existed),
-                Some(Err(EntryError::Conflict { .. })) if is_counted => flag(false),
+                Some(Ok(EntryReply::Deleted(existed))) => Reply::flag(*existed),
+                Some(Err(EntryError::Conflict { .. })) if is_counted => Reply::flag(false),
                 Some(Err(EntryError::Conflict { .. })) => Reply::Null,
                 Some(Err(error)) => failed(*error),
                 None => failed(EntryError::Unavailable),
@@ -139,6 +207,9 @@ impl Batch {
             let held = budget.add_soon(reply.held_bytes()).await;
             sink(held.err().unwrap_or(reply));
         }
+        service.hits.add(lookups.0);
+        service.misses.add(lookups.1);
+        self.calls.clear();
         self.replies.clear();
     }
 }
@@ -158,8 +229,16 @@ pub(super) async fn for_keys(
 /// `MSET`, key by key.
 pub(super) async fn set_all(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
     let mut calls = Vec::new();
-    for [key, value] in command.pairs()? {
-        calls.push(Call::put(key, value, EntryOptions::kept(None), false));
+    for [key, value] in command.pairs(0)? {
+        if !fits(key, value) {
+            return transaction::run_one(scope, command, budget).await;
+        }
+        calls.push(Call::put(
+            scope,
+            [key, value],
+            EntryOptions::kept(None),
+            false,
+        ));
     }
     run_all(scope, calls, budget).await?;
     Ok(Reply::OK)
@@ -170,7 +249,12 @@ pub(super) fn combine(command: &str, mut replies: Vec<Reply>) -> Reply {
     match command {
         "get" => replies.pop().unwrap_or(Reply::Null),
         "mget" => Reply::Array(replies),
-        _ => Reply::count(replies.iter().filter(|it| **it == flag(true)).count()),
+        _ => Reply::count(
+            replies
+                .iter()
+                .filter(|it| **it == Reply::flag(true))
+                .count(),
+        ),
     }
 }
 
@@ -190,6 +274,8 @@ async fn run_all(scope: &Scope<'_>, calls: Vec<Call>, budget: &mut Budget) -> Ou
         }
         let mut error = None;
         let mut sink = |reply: Reply| match reply {
+            // Only `MGET` can meet a key of another type.
+            Reply::Error(_) if reply == wrong_type() => replies.push(Reply::Null),
             Reply::Error(_) => error = Some(reply),
             _ => replies.push(reply),
         };

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
 use ultrakv_cluster::block::Ack;
-use ultrakv_wire::resp::Reply;
 
 use super::batch::combine;
 use super::command::Command;
@@ -15,11 +14,10 @@ use super::error::{failed, unsupported};
 use super::keyspace::check_flush;
 use super::memory::Budget;
 use super::options::{Condition, Options};
-use super::strings::flag;
-use super::transaction::ttl_ms;
-use super::{Outcome, Scope};
+use super::{Outcome, Reply, Scope};
 use crate::blocks::{check_block, verify};
 use crate::name;
+use crate::store::ttl_ms;
 use crate::upload::Upload;
 
 /// How long a block that `EXISTS` reported is protected from eviction.
@@ -34,7 +32,7 @@ pub(super) async fn run(
     budget: &mut Budget,
 ) -> Outcome {
     let (name, arguments) = (command.name, command.arguments());
-    let (cluster, now_ms) = (&scope.shared.state.cluster, scope.now_ms());
+    let (cluster, now_ms) = (&scope.shared.state.cluster, scope.store().now_ms());
     if let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? {
         if options.condition != Condition::Always || options.returns_old {
             return Err(unsupported(name, "with a condition or GET on blocks"));
@@ -51,8 +49,8 @@ pub(super) async fn run(
         "exists" => {
             for key in arguments {
                 replies.push(match exists(scope, key).await {
-                    Ok(is_present) => flag(is_present),
-                    Err(RequestError::Busy) => flag(false),
+                    Ok(is_present) => Reply::flag(is_present),
+                    Err(RequestError::Busy) => Reply::flag(false),
                     Err(error) => return Err(failed(error)),
                 });
             }
@@ -61,7 +59,7 @@ pub(super) async fn run(
             for key in arguments {
                 let addresses = [name::address(&scope.domain, key)];
                 let removed = cluster.remove(&scope.domain, &addresses, scope.deadline);
-                replies.push(flag(removed.await.map_err(failed)? > 0));
+                replies.push(Reply::flag(removed.await.map_err(failed)? > 0));
             }
         }
         "flushdb" | "flushall" => {

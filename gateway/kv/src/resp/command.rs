@@ -1,9 +1,13 @@
-//! The table of commands: their arity, their access and where their keys are.
+//! A parsed command, and where its keys are.
+
+use std::ops::Range;
 
 use bytes::Bytes;
-use ultrakv_wire::resp::Reply;
+use ultrakv_wire::resp::integer;
 
-use super::{Outcome, error};
+use super::options::keyword;
+use super::table::{Run, TABLE};
+use super::{Outcome, Reply, error};
 use crate::name;
 
 /// What a command does with stored data.
@@ -20,78 +24,27 @@ pub(super) enum Access {
 pub(super) enum Keys {
     Zero,
     First,
+    Second,
+    Two,
     All,
     /// Keys and values alternate.
     Pairs,
+    /// Their number comes first.
+    Counted,
+    /// A key, then a number of further keys.
+    StoreCounted,
+    /// A script, then a number of keys.
+    Script,
 }
-
-/// A command's name, arity, access and keys. The arity counts the name; a negative one is a minimum.
-type Row = (&'static str, i8, Access, Keys);
-
-/// The most frequent come first.
-const TABLE: &[Row] = &[
-    ("get", 2, Access::Read, Keys::First),
-    ("set", -3, Access::Write, Keys::First),
-    ("exists", -2, Access::Read, Keys::All),
-    ("del", -2, Access::Write, Keys::All),
-    ("setex", 4, Access::Write, Keys::First),
-    ("mget", -2, Access::Read, Keys::All),
-    ("mset", -3, Access::Write, Keys::Pairs),
-    ("append", 3, Access::Write, Keys::First),
-    ("decr", 2, Access::Write, Keys::First),
-    ("decrby", 3, Access::Write, Keys::First),
-    ("expire", -3, Access::Write, Keys::First),
-    ("expireat", -3, Access::Write, Keys::First),
-    ("expiretime", 2, Access::Read, Keys::First),
-    ("getdel", 2, Access::Write, Keys::First),
-    ("getex", -2, Access::Write, Keys::First),
-    ("getrange", 4, Access::Read, Keys::First),
-    ("getset", 3, Access::Write, Keys::First),
-    ("incr", 2, Access::Write, Keys::First),
-    ("incrby", 3, Access::Write, Keys::First),
-    ("msetnx", -3, Access::Write, Keys::Pairs),
-    ("persist", 2, Access::Write, Keys::First),
-    ("pexpire", -3, Access::Write, Keys::First),
-    ("pexpireat", -3, Access::Write, Keys::First),
-    ("pexpiretime", 2, Access::Read, Keys::First),
-    ("psetex", 4, Access::Write, Keys::First),
-    ("pttl", 2, Access::Read, Keys::First),
-    ("setnx", 3, Access::Write, Keys::First),
-    ("strlen", 2, Access::Read, Keys::First),
-    ("ttl", 2, Access::Read, Keys::First),
-    ("type", 2, Access::Read, Keys::First),
-    ("unlink", -2, Access::Write, Keys::All),
-    ("watch", -2, Access::Read, Keys::All),
-    ("dbsize", 1, Access::Read, Keys::Zero),
-    ("flushall", -1, Access::Write, Keys::Zero),
-    ("flushdb", -1, Access::Write, Keys::Zero),
-    ("keys", 2, Access::Read, Keys::Zero),
-    ("scan", -2, Access::Read, Keys::Zero),
-    ("cluster", -2, Access::Read, Keys::Zero),
-    ("auth", -2, Access::Local, Keys::Zero),
-    ("client", -2, Access::Local, Keys::Zero),
-    ("command", -1, Access::Local, Keys::Zero),
-    ("config", -2, Access::Local, Keys::Zero),
-    ("discard", 1, Access::Local, Keys::Zero),
-    ("echo", 2, Access::Local, Keys::Zero),
-    ("exec", 1, Access::Local, Keys::Zero),
-    ("hello", -1, Access::Local, Keys::Zero),
-    ("info", -1, Access::Local, Keys::Zero),
-    ("multi", 1, Access::Local, Keys::Zero),
-    ("ping", -1, Access::Local, Keys::Zero),
-    ("quit", -1, Access::Local, Keys::Zero),
-    ("readonly", 1, Access::Local, Keys::Zero),
-    ("readwrite", 1, Access::Local, Keys::Zero),
-    ("select", 2, Access::Local, Keys::Zero),
-    ("unwatch", 1, Access::Local, Keys::Zero),
-];
 
 /// A known command with an accepted number of arguments.
 pub(super) struct Command {
     /// In lower case.
     pub(super) name: &'static str,
+    arity: i8,
     pub(super) access: Access,
     pub(super) layout: Keys,
+    pub(super) run: Option<Run>,
     /// The name as it was sent, then the arguments.
     pub(super) words: Vec<Bytes>,
 }
@@ -99,18 +52,12 @@ pub(super) struct Command {
 impl Command {
     pub(super) fn parse(words: Vec<Bytes>) -> Outcome<Self> {
         let (given, arguments) = words.split_first().ok_or_else(error::syntax)?;
-        let (name, arity, access, layout) =
-            find(given).ok_or_else(|| error::unknown(given, arguments))?;
-        let least = usize::from(arity.unsigned_abs());
-        if words.len() < least || (arity > 0 && words.len() > least) {
-            return Err(error::arity(name));
+        let mut command = find(given).ok_or_else(|| error::unknown(given, arguments))?;
+        let least = usize::from(command.arity.unsigned_abs());
+        if words.len() < least || (command.arity > 0 && words.len() > least) {
+            return Err(error::arity(command.name));
         }
-        let command = Self {
-            name,
-            access,
-            layout,
-            words,
-        };
+        command.words = words;
         for key in command.keys() {
             name::check(key, "key").map_err(error::failed)?;
         }
@@ -121,72 +68,126 @@ impl Command {
         self.words.get(1..).unwrap_or_default()
     }
 
-    pub(super) fn keys(&self) -> std::iter::StepBy<std::slice::Iter<'_, Bytes>> {
+    /// A number of keys that is not valid gives none; the command then refuses it.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let arguments = self.arguments();
-        let (count, step) = match self.layout {
-            Keys::Zero => (0, 1),
-            Keys::First => (1, 1),
-            Keys::All => (arguments.len(), 1),
-            Keys::Pairs => (arguments.len(), 2),
+        let after = |at: usize| {
+            let count = arguments.get(at).and_then(|word| integer(word));
+            let count = count.and_then(|count| usize::try_from(count).ok());
+            at + 1..count.unwrap_or(0).saturating_add(at + 1)
         };
-        let keys = arguments.get(..count).unwrap_or_default();
-        keys.iter().step_by(step)
+        let range: Range<usize> = match self.layout {
+            Keys::Zero => 0..0,
+            Keys::First => 0..1,
+            Keys::Second => 1..2,
+            Keys::Two => 0..2,
+            Keys::All | Keys::Pairs => 0..arguments.len(),
+            Keys::Counted => after(0),
+            Keys::StoreCounted | Keys::Script => after(1),
+        };
+        let target = arguments
+            .first()
+            .filter(|_| self.layout == Keys::StoreCounted);
+        let keys = arguments.get(range).unwrap_or_default().iter();
+        let step = if self.layout == Keys::Pairs { 2 } else { 1 };
+        target.into_iter().chain(keys.step_by(step))
     }
 
-    /// The keys and values of `MSET`.
-    pub(super) fn pairs(&self) -> Outcome<&[[Bytes; 2]]> {
-        match self.arguments().as_chunks::<2>() {
+    /// The names and values of `MSET` or `HSET`, after so many other arguments.
+    pub(super) fn pairs(&self, skipped: usize) -> Outcome<&[[Bytes; 2]]> {
+        match self.arguments().split_at(skipped).1.as_chunks::<2>() {
             (pairs, []) => Ok(pairs),
             _ => Err(error::arity(self.name)),
         }
     }
+
+    /// Whether it looks at what its keys hold.
+    pub(super) fn needs_values(&self) -> bool {
+        match self.name {
+            "set" => self
+                .words
+                .iter()
+                .skip(3)
+                .any(|it| matches!(keyword(it).as_str(), "get" | "ifeq")),
+            "setex" | "psetex" | "setnx" | "mset" | "msetnx" | "del" | "unlink" | "exists"
+            | "touch" | "ttl" | "pttl" | "expiretime" | "pexpiretime" => false,
+            _ => true,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.words.iter().map(Bytes::len).sum()
+    }
+
+    fn description(self) -> Reply {
+        let mut flags = match self.access {
+            Access::Read => vec![Reply::Status("readonly")],
+            Access::Write => vec![Reply::Status("write")],
+            Access::Local => Vec::new(),
+        };
+        let positions: [i64; 3] = match self.layout {
+            Keys::Zero | Keys::Counted | Keys::Script => [0, 0, 0],
+            Keys::First | Keys::StoreCounted => [1, 1, 1],
+            Keys::Second => [2, 2, 1],
+            Keys::Two => [1, 2, 1],
+            Keys::All => [1, -1, 1],
+            Keys::Pairs => [1, -1, 2],
+        };
+        if matches!(
+            self.layout,
+            Keys::Counted | Keys::StoreCounted | Keys::Script
+        ) {
+            flags.push(Reply::Status("movablekeys"));
+        }
+        let mut fields = vec![
+            Reply::text(self.name),
+            Reply::Integer(i64::from(self.arity)),
+            Reply::Array(flags),
+        ];
+        fields.extend(positions.map(Reply::Integer));
+        // No categories, tips, key specifications or subcommands.
+        fields.resize(10, Reply::Array(Vec::new()));
+        Reply::Array(fields)
+    }
 }
 
-fn find(name: &[u8]) -> Option<Row> {
-    let mut rows = TABLE.iter().copied();
-    rows.find(|row| name.eq_ignore_ascii_case(row.0.as_bytes()))
+/// Every command, without words.
+fn all() -> impl Iterator<Item = Command> {
+    TABLE.iter().flat_map(|&(access, run, rows)| {
+        rows.iter().map(move |&(name, arity, layout)| Command {
+            name,
+            arity,
+            access,
+            layout,
+            run,
+            words: Vec::new(),
+        })
+    })
+}
+
+pub(super) fn find(name: &[u8]) -> Option<Command> {
+    all().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
 }
 
 /// `COMMAND`, from which cluster clients learn where the keys are.
 pub(super) fn describe(arguments: &[Bytes]) -> Outcome {
-    let all = || Reply::Array(TABLE.iter().copied().map(description).collect());
+    let described = || Reply::Array(all().map(Command::description).collect());
     let Some((subcommand, names)) = arguments.split_first() else {
-        return Ok(all());
+        return Ok(described());
     };
-    match (super::options::keyword(subcommand).as_str(), names) {
-        ("info", []) => Ok(all()),
+    match (keyword(subcommand).as_str(), names) {
+        ("info", []) => Ok(described()),
         ("info", _) => {
             let rows = names.iter().map(|name| find(name));
-            let rows = rows.map(|row| row.map_or(Reply::Null, description));
+            let rows = rows.map(|row| row.map_or(Reply::Null, Command::description));
             Ok(Reply::Array(rows.collect()))
         }
-        ("count", []) => Ok(Reply::count(TABLE.len())),
-        ("list", []) => Ok(Reply::Array(
-            TABLE.iter().map(|row| Reply::text(row.0)).collect(),
-        )),
+        ("count", []) => Ok(Reply::count(all().count())),
+        ("list", []) => Ok(Reply::Array(all().map(|it| Reply::text(it.name)).collect())),
+        ("getkeys", [_, ..]) => match Reply::strings(Command::parse(names.to_vec())?.keys()) {
+            keys if keys.is_empty() => Err(Reply::error("The command has no key arguments")),
+            keys => Ok(Reply::Array(keys)),
+        },
         _ => Err(error::unknown_subcommand("command", subcommand)),
     }
-}
-
-fn description((name, arity, access, layout): Row) -> Reply {
-    let flags = match access {
-        Access::Read => vec![Reply::Status("readonly")],
-        Access::Write => vec![Reply::Status("write")],
-        Access::Local => Vec::new(),
-    };
-    let positions: [i64; 3] = match layout {
-        Keys::Zero => [0, 0, 0],
-        Keys::First => [1, 1, 1],
-        Keys::All => [1, -1, 1],
-        Keys::Pairs => [1, -1, 2],
-    };
-    let mut fields = vec![
-        Reply::text(name),
-        Reply::Integer(i64::from(arity)),
-        Reply::Array(flags),
-    ];
-    fields.extend(positions.map(Reply::Integer));
-    // No categories, tips, key specifications or subcommands.
-    fields.resize(10, Reply::Array(Vec::new()));
-    Reply::Array(fields)
 }

@@ -13,10 +13,10 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, InProgress, Stream};
-use ultrakv_wire::resp::{Output, Parser, Reply};
+use ultrakv_wire::resp::{Output, Parser};
 
-use super::Shared;
 use super::memory::{Budget, until_scarce};
+use super::{Reply, Shared};
 use crate::upload::Source;
 
 /// The read buffer of an active and of an idle connection.
@@ -67,7 +67,7 @@ impl<'a> Connection<'a> {
     }
 
     pub(super) fn reply(&mut self, reply: Reply) {
-        self.output.push(reply, self.is_resp3);
+        reply.encode(&mut self.output, self.is_resp3);
     }
 
     /// Lets the connection stay open while idle. Until then it has only `limits.header_timeout`.

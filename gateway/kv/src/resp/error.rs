@@ -3,7 +3,8 @@
 use axum::http::StatusCode;
 use bytes::Bytes;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::resp::Reply;
+
+use super::Reply;
 
 /// The most bytes of a client's words that an error repeats.
 const SHOWN_BYTES_MAX: usize = 128;
@@ -28,6 +29,14 @@ pub(super) fn unsupported(name: &str, place: &str) -> Reply {
     failed(
         Problem::bad_request("command_unsupported", detail)
             .hint("see docs/redis.md for the supported commands"),
+    )
+}
+
+pub(super) fn value_too_large() -> Reply {
+    let detail = "the string exceeds maximum allowed size of 64 MiB";
+    failed(
+        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "value_too_large", detail)
+            .hint("spread it over several keys"),
     )
 }
 

@@ -1,59 +1,117 @@
-//! Commands over all keys of a service: `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB`.
+//! Commands over all keys of a database: `SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use ultrakv_wire::resp::Reply;
+use ultrakv_cluster::entry::EntrySlots;
 
 use super::command::Command;
 use super::error::{failed, shown, syntax};
 use super::memory::Budget;
-use super::options::{keyword, number};
-use super::{Outcome, Scope, batch};
+use super::number::number;
+use super::options::keyword;
+use super::snapshot::Snapshot;
+use super::{Outcome, Reply, Scope, batch};
 use crate::name;
+use crate::store::DATABASES;
 
 /// The most names that are asked for at a time.
 const PAGE_NAMES_MAX: usize = 1_024;
 /// What a listed name costs beside its bytes.
 const NAME_OVERHEAD_BYTES: usize = 96;
+/// A cursor is a slot and 48 further bits.
+const CURSOR_END: u64 = 1 << 62;
+const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
 
 pub(super) async fn run(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
-    let (mut cursor, mut count, mut found) = (0, 0, BTreeSet::new());
-    let pattern = match (command.name, command.arguments()) {
-        ("scan", [cursor, options @ ..]) => {
-            return budget.hold(scan(scope, cursor, options).await?);
+    match (command.name, command.arguments()) {
+        ("scan", arguments) => budget.hold(scan(scope, arguments).await?),
+        ("keys", [pattern]) => {
+            let found = matching(scope, pattern, budget).await?;
+            Ok(Reply::Array(found.into_iter().map(Reply::Bulk).collect()))
         }
-        ("keys", [pattern]) => Some(checked(pattern)?),
-        (_, options) => {
+        ("dbsize", _) => size(scope).await,
+        ("randomkey", _) => random(scope).await,
+        (name, options) => {
             check_flush(options)?;
-            None
-        }
-    };
-    loop {
-        let (next, names) = page(scope, cursor, PAGE_NAMES_MAX).await?;
-        count += names.len();
-        if let Some(pattern) = pattern {
-            for name in names {
-                if is_match(pattern, &name) {
-                    budget.add(name.len() + NAME_OVERHEAD_BYTES)?;
-                    found.insert(name);
-                }
-                tokio::task::consume_budget().await;
+            for database in (0..DATABASES).filter(|it| name == "flushall" || *it == scope.database)
+            {
+                flush(&scope.in_space(database)?).await?;
             }
-        } else if command.name != "dbsize" {
-            let mut budget = Budget::new(&scope.shared.buffer_bytes);
-            batch::for_keys(scope, "del", &names, &mut budget).await?;
-        }
-        cursor = next;
-        if cursor == 0 {
-            break;
+            Ok(Reply::OK)
         }
     }
-    Ok(match command.name {
-        "keys" => Reply::Array(found.into_iter().map(Reply::Bulk).collect()),
-        "dbsize" => Reply::count(count),
-        _ => Reply::OK,
-    })
+}
+
+/// Pages of names, from a cursor to the end.
+struct Pages<'a>(Scope<'a>, Option<u64>);
+
+impl Pages<'_> {
+    async fn next(&mut self) -> Outcome<Option<Vec<Bytes>>> {
+        let Some(cursor) = self.1 else {
+            return Ok(None);
+        };
+        let (next, names) = page(&self.0, cursor, PAGE_NAMES_MAX).await?;
+        self.1 = Some(next).filter(|next| *next > 0);
+        Ok(Some(names))
+    }
+}
+
+pub(super) async fn matching(
+    scope: &Scope<'_>,
+    pattern: &[u8],
+    budget: &mut Budget,
+) -> Outcome<BTreeSet<Bytes>> {
+    let (pattern, mut pages, mut found) =
+        (checked(pattern)?, Pages(*scope, Some(0)), BTreeSet::new());
+    while let Some(names) = pages.next().await? {
+        for name in names {
+            if is_match(pattern, &name) {
+                budget.add(name.len() + NAME_OVERHEAD_BYTES)?;
+                found.insert(name);
+            }
+            tokio::task::consume_budget().await;
+        }
+    }
+    Ok(found)
+}
+
+/// Deletes the keys of all nodes, whichever listener is asked.
+pub(super) async fn flush(scope: &Scope<'_>) -> Outcome {
+    let slots = EntrySlots::All;
+    let mut pages = Pages(Scope { slots, ..*scope }, Some(0));
+    while let Some(names) = pages.next().await? {
+        let mut budget = Budget::new(&scope.shared.buffer_bytes);
+        batch::for_keys(scope, "del", &names, &mut budget).await?;
+    }
+    Ok(Reply::OK)
+}
+
+async fn size(scope: &Scope<'_>) -> Outcome {
+    let (entries, domains) = (&scope.service.entries, [scope.domain]);
+    if let Ok(counts) = entries.count(&domains, scope.slots, scope.deadline).await
+        && let [(keys, _)] = *counts.domains
+    {
+        return Ok(Reply::Integer(keys.cast_signed()));
+    }
+    // A scan waits for slots that are moving, and older nodes answer it.
+    let (mut pages, mut count) = (Pages(*scope, Some(0)), 0);
+    while let Some(names) = pages.next().await? {
+        count += names.len();
+    }
+    Ok(Reply::count(count))
+}
+
+async fn random(scope: &Scope<'_>) -> Outcome {
+    for start in [fastrand::u64(..CURSOR_END), 0] {
+        let mut pages = Pages(*scope, Some(start));
+        while let Some(names) = pages.next().await? {
+            if let Some(name) = fastrand::choice(names) {
+                return Ok(Reply::Bulk(name));
+            }
+        }
+    }
+    Ok(Reply::Null)
 }
 
 /// Accepts the options of `FLUSHDB`, which make no difference.
@@ -66,42 +124,77 @@ pub(super) fn check_flush(options: &[Bytes]) -> Outcome<()> {
 }
 
 async fn page(scope: &Scope<'_>, cursor: u64, count: usize) -> Outcome<(u64, Vec<Bytes>)> {
-    let cluster = &scope.shared.state.cluster;
-    let page = cluster.entry_scan(&scope.domain, cursor, count, scope.deadline);
+    let (entries, keys) = (&scope.service.entries, (&scope.domain, scope.slots));
+    let page = entries.scan(keys, cursor, count, scope.deadline);
     page.await.map_err(failed)
 }
 
-async fn scan(scope: &Scope<'_>, cursor: &[u8], options: &[Bytes]) -> Outcome {
-    let cursor = shown(cursor).parse::<u64>().ok();
-    let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
-    let (mut pattern, mut count, mut has_strings) = (b"*".as_slice(), 10, true);
-    for option in options.chunks(2) {
-        let [word, value] = option else {
-            return Err(syntax());
+/// The arguments of `SCAN`, and those of `HSCAN` and its like after the key.
+pub(super) struct ScanOptions<'a> {
+    cursor: u64,
+    pub(super) pattern: &'a [u8],
+    count: usize,
+    kind: Option<String>,
+    pub(super) is_names_only: bool,
+}
+
+impl<'a> ScanOptions<'a> {
+    /// `extra` is the one option that the command has beside `MATCH` and `COUNT`.
+    pub(super) fn parse(arguments: &'a [Bytes], extra: &str) -> Outcome<Self> {
+        let mut words = arguments.iter();
+        let cursor = words.next().and_then(|word| shown(word).parse().ok());
+        let mut options = Self {
+            cursor: cursor.ok_or_else(|| Reply::error("invalid cursor"))?,
+            pattern: b"*",
+            count: 10,
+            kind: None,
+            is_names_only: false,
         };
-        match keyword(word).as_str() {
-            "match" => pattern = checked(value)?,
-            "count" => count = usize::try_from(number(value)?).unwrap_or(0),
-            "type" => match keyword(value).as_str() {
-                "string" => has_strings = true,
-                "list" | "set" | "zset" | "hash" | "stream" => has_strings = false,
-                _ => {
-                    return Err(Reply::error(format!(
-                        "unknown type name '{}'",
-                        shown(value)
-                    )));
+        while let Some(word) = words.next() {
+            let mut value = || words.next().ok_or_else(syntax);
+            match keyword(word).as_str() {
+                "match" => options.pattern = checked(value()?)?,
+                "count" => options.count = usize::try_from(number(value()?)?).unwrap_or(0),
+                word if word != extra || word.is_empty() => return Err(syntax()),
+                "type" => {
+                    let kind = keyword(value()?);
+                    if !TYPES.contains(&kind.as_str()) {
+                        return Err(Reply::error(format!("unknown type name '{kind}'")));
+                    }
+                    options.kind = Some(kind);
                 }
-            },
-            _ => return Err(syntax()),
+                _ => options.is_names_only = true,
+            }
+            if options.count == 0 {
+                return Err(syntax());
+            }
         }
-        if count == 0 {
-            return Err(syntax());
-        }
+        Ok(options)
     }
-    let (next, mut names) = page(scope, cursor, count.min(PAGE_NAMES_MAX)).await?;
-    names.retain(|name| has_strings && is_match(pattern, name));
-    let names = Reply::Array(names.into_iter().map(Reply::Bulk).collect());
-    Ok(Reply::Array(vec![Reply::text(next.to_string()), names]))
+}
+
+pub(super) async fn scan(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
+    let options = ScanOptions::parse(arguments, "type")?;
+    let (next, names) = page(scope, options.cursor, options.count.min(PAGE_NAMES_MAX)).await?;
+    let (store, mut found) = (scope.store(), Vec::new());
+    for key in names {
+        let mut is_wanted = is_match(options.pattern, &key);
+        if let Some(kind) = options.kind.as_ref().filter(|_| is_wanted) {
+            let mut snapshot =
+                Snapshot::new(scope.database, 0, Budget::new(&scope.shared.buffer_bytes));
+            let name = snapshot.name(&key);
+            snapshot.read(&store, std::slice::from_ref(&name)).await?;
+            snapshot.load(&store, &name).await?;
+            is_wanted = snapshot
+                .value(&key)
+                .is_some_and(|it| it.data.type_name() == kind);
+        }
+        found.extend(is_wanted.then_some(Reply::Bulk(key)));
+    }
+    Ok(Reply::Array(vec![
+        Reply::text(next.to_string()),
+        Reply::Array(found),
+    ]))
 }
 
 /// A pattern is no longer than a key, which bounds the cost of matching.

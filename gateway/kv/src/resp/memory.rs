@@ -7,17 +7,16 @@ use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::resp::Reply;
 
-use super::Outcome;
 use super::error::failed;
+use super::{Outcome, Reply};
 
 /// All buffers, beyond their free bytes.
 pub(super) const TOTAL_BYTES_MAX: usize = 512 << 20;
 /// What each buffer may hold whatever the others do, so that small commands always work.
 const FREE_BYTES: usize = 32 << 10;
-/// A buffer that has more takes nothing further.
-const BUFFER_BYTES_MAX: usize = 64 << 20;
+/// A buffer that has more takes nothing further. The largest value fits with its command.
+const BUFFER_BYTES_MAX: usize = 65 << 20;
 /// Buffers larger than `LARGE_BYTES` leave `RESERVED_BYTES` of the total to the smaller ones.
 const LARGE_BYTES: usize = 2 << 20;
 const RESERVED_BYTES: usize = 128 << 20;
@@ -100,6 +99,14 @@ impl Budget {
     pub(super) fn hold(&mut self, reply: Reply) -> Outcome {
         self.add(reply.held_bytes())?;
         Ok(reply)
+    }
+
+    /// Takes over what another buffer holds.
+    pub(super) fn absorb(&mut self, other: Self) {
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        if let Some(permit) = other.permit {
+            self.keep(permit);
+        }
     }
 
     /// Starts from zero. Returns whether the buffer was large, and so must be freed.

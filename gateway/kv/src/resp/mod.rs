@@ -1,4 +1,4 @@
-//! The Redis protocol: strings as entries, or as blocks for a service with `resp_values: blocks`.
+//! The Redis protocol: values as entries, or as blocks for a service with `resp_values: blocks`.
 //!
 //! `docs/redis.md` lists the commands, and `ultrakv_wire::resp` parses them.
 
@@ -6,35 +6,47 @@ mod batch;
 mod blocks;
 mod command;
 mod connection;
+mod data;
 mod error;
+mod info;
 mod keyspace;
 mod memory;
+mod number;
 mod options;
+mod reply;
+mod script;
 mod server;
+mod service;
 mod session;
-mod strings;
+mod snapshot;
+mod table;
 mod topology;
 mod transaction;
+mod value;
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicI64;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Semaphore;
 use ultrakv_actors::Domain;
-use ultrakv_actors::clock::Deadline;
-use ultrakv_cluster::EntryAck;
-use ultrakv_cluster::entry::EntryRouter;
+use ultrakv_actors::clock::{Deadline, Stopwatch};
+use ultrakv_cluster::entry::EntrySlots;
+use ultrakv_cluster::metadata::SERVICES_MAX;
 use ultrakv_gateway_core::gate::Gate;
+use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{BinaryHandler, Client, Transport};
-use ultrakv_wire::resp::Reply;
 
+use self::reply::Reply;
+use self::service::{Policy, Service};
+pub use self::value::redis_entry;
 use crate::KvState;
+use crate::store::{self, Store};
 
-/// Locks that the hash slots share.
-const LOCKS: usize = 1_024;
+const SWEEP_EVERY: Duration = Duration::from_secs(30);
 
 /// Threads for small commands, on half of the cores. Waking another thread costs more than such a command, so few busy threads are
 /// faster than many that sleep. They last as long as the process, since commands start timers of the shards.
@@ -51,31 +63,38 @@ static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
 type Outcome<T = Reply> = Result<T, Reply>;
 
 /// Serves the Redis protocol for a node.
-pub struct RespProtocol(Arc<Shared>);
+pub struct RespProtocol {
+    shared: Arc<Shared>,
+    /// The slots that commands over all keys cover.
+    slots: EntrySlots,
+}
 
 /// What all connections share.
 struct Shared {
     state: KvState,
     gate: Gate,
-    /// Where clients reach this listener; the host may be a wildcard.
+    port: u16,
+    /// Where cluster clients reach this node; the host may be a wildcard.
     address: SocketAddr,
-    entries_in_memory: EntryRouter,
-    entries_on_disk: EntryRouter,
-    /// Orders this node's read-modify-write commands on a slot, so that they do not make each other retry.
-    locks: Vec<Mutex<()>>,
+    /// Filled from the front, as services log in.
+    services: Vec<OnceLock<Box<Service>>>,
     /// Windows in progress. Redis clients do not retry, so they wait here and leave half of the node's limit to HTTP.
     turns: Semaphore,
     buffer_bytes: Arc<Semaphore>,
     next_client_id: AtomicI64,
     commands: metrics::Counter,
+    uptime: Stopwatch,
 }
 
 /// What an admitted command runs with.
 #[derive(Clone, Copy)]
 struct Scope<'a> {
     shared: &'a Shared,
-    entries: &'a EntryRouter,
+    service: &'a Service,
+    policy: Policy,
+    database: u8,
     domain: Domain,
+    slots: EntrySlots,
     deadline: Deadline,
 }
 
@@ -87,29 +106,54 @@ impl RespProtocol {
     /// address.
     #[must_use]
     pub fn new(state: KvState, gate: Gate, bound: SocketAddr) -> Self {
-        let address = topology::advertised(&state, bound);
+        Self::with_cluster_listener(state, gate, bound, bound)
+    }
+
+    /// The same, if cluster clients are sent to a listener that is bound to `cluster`.
+    #[must_use]
+    pub fn with_cluster_listener(
+        state: KvState,
+        gate: Gate,
+        bound: SocketAddr,
+        cluster: SocketAddr,
+    ) -> Self {
+        let address = topology::advertised(&state, cluster);
         if !address.ip().is_unspecified() {
             state.cluster.set_resp_address(address);
         }
         let turns = state.settings.limits.requests_concurrent_max.div_ceil(2);
-        Self(Arc::new(Shared {
-            entries_in_memory: state.cluster.entries(EntryAck::All),
-            entries_on_disk: state.cluster.entries(EntryAck::Disk),
-            locks: (0..LOCKS).map(|_| Mutex::new(())).collect(),
+        let shared = Arc::new(Shared {
+            services: (0..SERVICES_MAX).map(|_| OnceLock::new()).collect(),
             turns: Semaphore::new(usize::try_from(turns).unwrap_or(1)),
             buffer_bytes: Arc::new(Semaphore::new(memory::TOTAL_BYTES_MAX)),
             next_client_id: AtomicI64::new(1),
             commands: metrics::counter!("ultrakv_resp_commands_total"),
+            uptime: state.clock.stopwatch(),
+            port: bound.port(),
             state,
             gate,
             address,
-        }))
+        });
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(sweep(Arc::downgrade(&shared)));
+        }
+        let slots = EntrySlots::All;
+        Self { shared, slots }
+    }
+
+    /// The protocol for the listener of cluster clients. They ask every node for its keys, so it lists only this node's.
+    #[must_use]
+    pub fn for_cluster_clients(&self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            slots: EntrySlots::Own,
+        }
     }
 
     /// Where its listener should run. Blocks are copied and hashed, which takes all cores.
     #[must_use]
     pub fn runtime(&self) -> Handle {
-        let mut services = self.0.state.settings.services.values();
+        let mut services = self.shared.state.settings.services.values();
         if services.any(|it| it.resp_values.as_deref() == Some("blocks")) {
             return Handle::current();
         }
@@ -121,13 +165,68 @@ impl RespProtocol {
 
 impl BinaryHandler for RespProtocol {
     fn serve(&self, transport: Transport, client: Client) -> BoxFuture<'static, ()> {
-        Box::pin(session::serve(Arc::clone(&self.0), transport, client))
+        Box::pin(session::serve(
+            Arc::clone(&self.shared),
+            self.slots,
+            transport,
+            client,
+        ))
     }
 }
 
-impl Scope<'_> {
-    /// Milliseconds since 1970.
-    fn now_ms(&self) -> i64 {
-        i64::try_from(self.shared.state.clock.unix().0).unwrap_or(i64::MAX)
+/// Ends abandoned transactions, for as long as the listener exists.
+async fn sweep(shared: Weak<Shared>) {
+    loop {
+        tokio::time::sleep(SWEEP_EVERY).await;
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
+        store::sweep(&shared.state).await;
+    }
+}
+
+impl Shared {
+    fn service(&self, name: &str) -> Result<&Service, Problem> {
+        let new = || Box::new(Service::new(&self.state, name));
+        let mut services = self.services.iter().map(|it| &**it.get_or_init(new));
+        services
+            .find(|it| it.name == name)
+            .ok_or_else(|| Problem::busy("too many services use this listener"))
+    }
+
+    async fn scope<'a>(
+        &'a self,
+        service: &'a Service,
+        database: u8,
+        slots: EntrySlots,
+    ) -> Outcome<Scope<'a>> {
+        let (state, salt) = (&self.state, store::database_salt(database));
+        let deadline = state.clock.deadline(state.settings.limits.request_timeout);
+        let domain = state.cluster.domain(&service.name, salt.as_deref());
+        Ok(Scope {
+            shared: self,
+            service,
+            domain: domain.map_err(error::failed)?,
+            policy: service.policy(&service.store(state, deadline)).await,
+            database,
+            slots,
+            deadline,
+        })
+    }
+}
+
+impl<'a> Scope<'a> {
+    fn store(&self) -> Store<'a> {
+        self.service.store(&self.shared.state, self.deadline)
+    }
+
+    /// The same for another database or key space.
+    fn in_space(&self, database: u8) -> Outcome<Self> {
+        let domain = self.store().domain(database).map_err(error::failed)?;
+        Ok(Self {
+            database,
+            domain,
+            ..*self
+        })
     }
 }

@@ -1,9 +1,10 @@
-//! Parses numbers, expiry times and the options of `SET` and `GETEX`.
+//! Parses keywords, database numbers, expiry times and the options of `SET` and `GETEX`.
 
 use bytes::Bytes;
-use ultrakv_wire::resp::{Reply, integer};
 
-use super::{Outcome, error};
+use super::number::number;
+use super::{Outcome, Reply, error};
+use crate::store::DATABASES;
 
 /// No keyword is longer.
 const KEYWORD_BYTES_MAX: usize = 32;
@@ -16,8 +17,11 @@ pub(super) fn keyword(word: &[u8]) -> String {
         .collect()
 }
 
-pub(super) fn number(word: &[u8]) -> Outcome<i64> {
-    integer(word).ok_or_else(|| Reply::error("value is not an integer or out of range"))
+pub(super) fn database(word: &[u8]) -> Outcome<u8> {
+    let index = u8::try_from(number(word)?)
+        .ok()
+        .filter(|it| *it < DATABASES);
+    index.ok_or_else(|| Reply::error("DB index is out of range"))
 }
 
 /// How a time is given.

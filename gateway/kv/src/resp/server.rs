@@ -1,31 +1,75 @@
-//! The commands that clients send by themselves: `HELLO`, `CLIENT`, `INFO`, `CONFIG GET`, `SELECT` and `PING`.
+//! The commands that clients send by themselves: `HELLO`, `CLIENT`, `CONFIG`, `SELECT` and `PING`.
 
 use bytes::Bytes;
-use ultrakv_wire::resp::{Reply, integer};
+use ultrakv_wire::resp::integer;
 
 use super::command::Command;
-use super::error::{arity, failed, shown, unknown_subcommand};
+use super::error::{arity, failed, shown, unknown_subcommand, unsupported};
 use super::keyspace::{checked, is_match};
-use super::options::{keyword, number};
+use super::options::{database, keyword};
+use super::service::{POLICY, Policy};
 use super::session::Session;
-use super::{Outcome, Shared};
+use super::snapshot::Snapshot;
+use super::{Outcome, Reply, Scope};
+use crate::store::DATABASES;
 
 /// The version of Redis whose replies these are; clients choose their commands by it.
-const REDIS_VERSION: &str = "7.2.4";
+pub(super) const REDIS_VERSION: &str = "7.2.4";
 
-/// Commands that need neither keys nor the connection.
-pub(super) fn stateless(command: &Command) -> Outcome {
+/// Commands that need no keys, and that a transaction or a script may have.
+pub(super) fn on_snapshot(snapshot: &mut Snapshot, command: &Command) -> Outcome {
+    stateless(command, &mut snapshot.database, snapshot.now_ms)
+}
+
+pub(super) fn stateless(command: &Command, selected: &mut u8, now_ms: i64) -> Outcome {
     match (command.name, command.arguments()) {
         ("ping", []) => Ok(Reply::Status("PONG")),
         ("ping" | "echo", [text]) => Ok(Reply::Bulk(text.clone())),
-        ("select", [index]) if number(index)? == 0 => Ok(Reply::OK),
-        ("select", _) => Err(Reply::error("DB index is out of range")),
-        ("readonly" | "readwrite", []) => Ok(Reply::OK),
+        ("select", [index]) => {
+            *selected = database(index)?;
+            Ok(Reply::OK)
+        }
+        ("time", []) => {
+            let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
+            Ok(Reply::Array(
+                parts.map(|it| Reply::text(it.to_string())).into(),
+            ))
+        }
+        ("readonly" | "readwrite" | "unwatch", []) => Ok(Reply::OK),
         (name, _) => Err(arity(name)),
     }
 }
 
-pub(super) fn config(shared: &Shared, arguments: &[Bytes]) -> Outcome {
+pub(super) fn is_config_set(command: &Command) -> bool {
+    command.name == "config"
+        && command
+            .arguments()
+            .first()
+            .is_some_and(|it| keyword(it) == "set")
+}
+
+/// `CONFIG SET`, whose only option belongs to the caller's service.
+pub(super) async fn config_set(scope: &Scope<'_>, command: &Command) -> Outcome {
+    let value = match command.arguments() {
+        [_, name, value] if keyword(name) == POLICY && !scope.service.has_blocks => value,
+        _ => {
+            return Err(unsupported(
+                "config set",
+                "for anything but the maxmemory-policy of entries",
+            ));
+        }
+    };
+    let Some(policy) = Policy::named(value) else {
+        let names = Policy::ALL.map(Policy::name).join(", ");
+        return Err(Reply::error(format!(
+            "CONFIG SET failed - {POLICY} must be one of: {names}"
+        )));
+    };
+    let set = scope.service.set_policy(&scope.store(), policy).await;
+    set.map(|()| Reply::OK).map_err(failed)
+}
+
+pub(super) fn config(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     let (subcommand, patterns) = arguments.split_first().ok_or_else(|| arity("config"))?;
     if keyword(subcommand) != "get" {
         return Err(unknown_subcommand("config", subcommand));
@@ -33,14 +77,14 @@ pub(super) fn config(shared: &Shared, arguments: &[Bytes]) -> Outcome {
     if patterns.is_empty() {
         return Err(arity("config|get"));
     }
-    let settings = &shared.state.settings;
+    let settings = &scope.shared.state.settings;
     let is_logged = settings.persistence_path().is_some();
     let mut unasked = vec![
         (
             "appendonly",
             Reply::text(if is_logged { "yes" } else { "no" }),
         ),
-        ("databases", Reply::text("1")),
+        ("databases", Reply::text(DATABASES.to_string())),
         (
             "maxclients",
             Reply::text(settings.resp.connections_max.to_string()),
@@ -49,7 +93,7 @@ pub(super) fn config(shared: &Shared, arguments: &[Bytes]) -> Outcome {
             "maxmemory",
             Reply::text(settings.cache.entry_bytes_max.to_string()),
         ),
-        ("maxmemory-policy", Reply::text("noeviction")),
+        (POLICY, Reply::text(scope.policy.name())),
         ("save", Reply::text("")),
         ("timeout", Reply::text("0")),
     ];
@@ -58,37 +102,7 @@ pub(super) fn config(shared: &Shared, arguments: &[Bytes]) -> Outcome {
         let pattern = checked(pattern)?.to_ascii_lowercase();
         fields.extend(unasked.extract_if(.., |field| is_match(&pattern, field.0.as_bytes())));
     }
-    Ok(Reply::Map(fields))
-}
-
-pub(super) fn info(shared: &Shared, arguments: &[Bytes]) -> Reply {
-    let (version, port) = (env!("CARGO_PKG_VERSION"), shared.address.port());
-    let server = format!(
-        "redis_version:{REDIS_VERSION}\r\nserver_name:ultrakv\r\nultrakv_version:{version}\r\n\
-         redis_mode:standalone\r\ntcp_port:{port}"
-    );
-    let bytes_max = shared.state.settings.cache.entry_bytes_max;
-    let memory = format!("maxmemory:{bytes_max}\r\nmaxmemory_policy:noeviction");
-    let sections = [
-        ("Server", server.as_str()),
-        ("Memory", memory.as_str()),
-        ("Persistence", "loading:0"),
-        ("Replication", "role:master"),
-        ("Cluster", "cluster_enabled:1"),
-    ];
-    let mut texts = Vec::new();
-    for (title, fields) in sections {
-        let names = ["all", "default", "everything", title];
-        let asks = |word: &Bytes| {
-            names
-                .iter()
-                .any(|it| word.eq_ignore_ascii_case(it.as_bytes()))
-        };
-        if arguments.is_empty() || arguments.iter().any(asks) {
-            texts.push(format!("# {title}\r\n{fields}\r\n"));
-        }
-    }
-    Reply::Verbatim(texts.join("\r\n"))
+    Ok(Reply::fields(fields))
 }
 
 impl Session<'_> {
@@ -135,7 +149,7 @@ impl Session<'_> {
             return Err(Reply::Error(text.to_owned()));
         }
         (self.name, self.connection.is_resp3) = (name, is_resp3);
-        Ok(Reply::Map(vec![
+        Ok(Reply::fields(vec![
             ("server", Reply::text("redis")),
             ("version", Reply::text(REDIS_VERSION)),
             ("proto", Reply::Integer(if is_resp3 { 3 } else { 2 })),

@@ -6,27 +6,28 @@ use std::sync::atomic::Ordering;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use tokio::sync::SemaphorePermit;
-use ultrakv_cluster::EntryRefusal;
-use ultrakv_cluster::entry::RECORD_BYTES_MAX;
+use ultrakv_cluster::entry::EntrySlots;
 use ultrakv_gateway_core::auth::Verb;
 use ultrakv_gateway_core::gate::{Account, Admitted, Credential};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, Transport};
-use ultrakv_wire::resp::{Frame, Reply};
+use ultrakv_wire::resp::Frame;
 
 use super::batch::{self, Batch, Call};
-use super::command::{self, Access, Command};
+use super::command::{self, Access, Command, Keys};
 use super::connection::Connection;
-use super::error::{failed, unsupported};
+use super::error::{failed, unsupported, value_too_large};
 use super::memory::{Budget, until_scarce};
+use super::service::Service;
 use super::transaction::{self, Queue, Watched};
-use super::{Outcome, Scope, Shared, blocks, keyspace, server, topology};
+use super::{Outcome, Reply, Scope, Shared, blocks, info, keyspace, script, server, topology};
+use crate::store::VALUE_BYTES_MAX;
 
 /// A window ends after so many commands, or once its replies hold so many bytes.
 const WINDOW_COMMANDS_MAX: u32 = 256;
 const WINDOW_REPLY_BYTES: usize = 256 << 10;
 /// The longest command, and the longest before authentication.
-const COMMAND_BYTES_MAX: usize = 16 << 20;
+const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// The route of audit records.
 const OPERATION: &str = "resp";
@@ -37,10 +38,20 @@ struct Pass<'a> {
     may_write: bool,
     /// Commands that the rates have not counted yet.
     uncounted: u32,
-    /// Bytes of arguments.
+    /// Bytes of arguments, and of the replies that were waiting before.
     bytes: usize,
+    earlier_reply_bytes: usize,
     admitted: Admitted,
     turn: Option<SemaphorePermit<'a>>,
+}
+
+/// Counts a connection among its service's clients.
+struct Login<'a>(&'a Service);
+
+impl Drop for Login<'_> {
+    fn drop(&mut self) {
+        self.0.logouts.add(1);
+    }
 }
 
 pub(super) struct Session<'a> {
@@ -51,18 +62,27 @@ pub(super) struct Session<'a> {
     credential: Credential,
     /// Set once the client is authenticated.
     pub(super) account: Option<Account>,
+    login: Option<Login<'a>>,
     has_blocks: bool,
-    acks_disk: bool,
+    database: u8,
+    slots: EntrySlots,
     pass: Option<Pass<'a>>,
     batch: Batch,
     reply_budget: Budget,
     queue: Option<Queue>,
     watched: Watched,
+    /// Set after a script, which may have used up the window's time.
+    ends_window: bool,
     is_closing: bool,
 }
 
 /// Serves a connection until it ends.
-pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Client) {
+pub(super) async fn serve(
+    shared: Arc<Shared>,
+    slots: EntrySlots,
+    transport: Transport,
+    client: Client,
+) {
     let Transport::Network(stream) = transport else {
         return;
     };
@@ -77,13 +97,16 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         },
         connection: Connection::new(&shared, stream, client),
         account: None,
+        login: None,
         has_blocks: false,
-        acks_disk: false,
+        database: 0,
+        slots,
         pass: None,
         batch: Batch::default(),
         reply_budget: Budget::new(&shared.buffer_bytes),
         queue: None,
         watched: Watched::new(),
+        ends_window: false,
         is_closing: false,
     };
     if shared.gate.access.is_open()
@@ -92,29 +115,40 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         session.connection.reply(failed(problem));
         session.is_closing = true;
     }
-    let mut needs_input = true;
-    while !session.is_closing && (!needs_input || session.receive().await) {
-        let commands;
-        (commands, needs_input) = session.window().await;
-        let is_counted = session.reply_budget.is_counted() || session.has_large_queue();
-        let input_bytes = session.connection.input.len();
-        if !session.connection.flush(is_counted).await {
-            return;
-        }
-        // A flush that waits reads ahead, possibly to the end of the pipeline.
-        needs_input &= session.connection.input.len() == input_bytes;
-        if session.reply_budget.clear() {
-            session.connection.output = ultrakv_wire::resp::Output::default();
-        }
-        if commands > 0 {
-            shared.commands.increment(u64::from(commands));
-            session.connection.end_window().await;
-        }
+    if session.run().await {
+        drop(session.login);
+        Box::pin(session.connection.close()).await;
     }
-    Box::pin(session.connection.close()).await;
 }
 
 impl<'a> Session<'a> {
+    /// Runs windows until the connection must end; false if the client is gone.
+    async fn run(&mut self) -> bool {
+        let mut needs_input = true;
+        while !self.is_closing && (!needs_input || self.receive().await) {
+            let commands;
+            (commands, needs_input) = self.window().await;
+            self.shared.commands.increment(u64::from(commands));
+            if let Some(Login(service)) = self.login {
+                service.commands.add(u64::from(commands));
+            }
+            let is_counted = self.reply_budget.is_counted() || self.has_large_queue();
+            let input_bytes = self.connection.input.len();
+            if !self.connection.flush(is_counted).await {
+                return false;
+            }
+            // A flush that waits reads ahead, possibly to the end of the pipeline.
+            needs_input &= self.connection.input.len() == input_bytes;
+            if self.reply_budget.clear() {
+                self.connection.output = ultrakv_wire::resp::Output::default();
+            }
+            if commands > 0 {
+                self.connection.end_window().await;
+            }
+        }
+        true
+    }
+
     fn has_large_queue(&self) -> bool {
         self.queue.as_ref().is_some_and(|it| it.budget.is_counted())
     }
@@ -135,6 +169,7 @@ impl<'a> Session<'a> {
         while commands < WINDOW_COMMANDS_MAX
             && self.reply_budget.bytes() < WINDOW_REPLY_BYTES
             && !self.is_closing
+            && !std::mem::take(&mut self.ends_window)
         {
             let connection = &mut self.connection;
             let bytes_max = if self.account.is_some() {
@@ -211,10 +246,8 @@ impl<'a> Session<'a> {
         if self.account.is_none() && !matches!(command.name, "auth" | "hello" | "quit") {
             return Err(not_authenticated());
         }
-        // Refused here, because such a value may not fit in a message to the slot's owner.
-        let is_large = command.words.iter().any(|it| it.len() > RECORD_BYTES_MAX);
-        if is_large && command.access == Access::Write && !self.has_blocks {
-            return Err(failed(EntryRefusal::TooLarge));
+        if command.words.iter().any(|it| it.len() > VALUE_BYTES_MAX) {
+            return Err(value_too_large());
         }
         if let Some(queue) = &mut self.queue
             && !matches!(command.name, "exec" | "discard" | "quit")
@@ -232,6 +265,9 @@ impl<'a> Session<'a> {
             self.is_closing =
                 outcome.is_err() && matches!(command.name, "get" | "set" | "exists" | "del");
             return outcome.map(Some);
+        }
+        if command.layout == Keys::Script || command.name == "script" {
+            return Box::pin(self.script(&command)).await.map(Some);
         }
         let scope = self.admit(std::slice::from_ref(&command), false).await?;
         let Some(call) = Call::of(&command, &scope)? else {
@@ -264,24 +300,39 @@ impl<'a> Session<'a> {
                 batch::for_keys(scope, name, arguments, budget).await
             }
             "mset" => batch::set_all(scope, command, budget).await,
-            "scan" | "keys" | "dbsize" | "flushdb" | "flushall" => {
+            "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" => {
                 keyspace::run(scope, command, budget).await
             }
             "cluster" => budget.hold(topology::run(scope, arguments).await?),
             "watch" => transaction::watch(scope, arguments, &mut self.watched).await,
-            _ => {
-                let (commands, watched) = (std::slice::from_ref(command), Watched::new());
-                let replies = transaction::run(scope, commands, &watched, budget).await?;
-                Ok(replies.unwrap_or_default().pop().unwrap_or(Reply::Null))
-            }
+            "script" => script::manage(scope, arguments).await,
+            _ => transaction::run_one(scope, command, budget).await,
         }
+    }
+
+    async fn script(&mut self, command: &Command) -> Outcome {
+        let _permit = self.script_permit().await?;
+        let scope = self.admit(std::slice::from_ref(command), false).await?;
+        self.on_entries(&scope, command).await
+    }
+
+    /// Waits until the service may run another script, and holds nothing meanwhile that other services need.
+    async fn script_permit(&mut self) -> Outcome<SemaphorePermit<'a>> {
+        self.run_batch().await;
+        self.settle().await;
+        self.ends_window = true;
+        let service = self.login.as_ref().ok_or_else(not_authenticated)?.0;
+        let wait_max = self.shared.state.settings.limits.request_timeout;
+        let permit = tokio::time::timeout(wait_max, service.scripts.acquire()).await;
+        permit
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| failed(Problem::deadline()))
     }
 
     async fn on_blocks(&mut self, command: &Command) -> Outcome {
         let scope = self.admit(std::slice::from_ref(command), false).await?;
-        let account = self.account.as_ref();
-        let service = account.map_or("", |it| it.caller().service.as_str());
-        blocks::run(&scope, command, service, &mut self.reply_budget).await
+        blocks::run(&scope, command, &scope.service.name, &mut self.reply_budget).await
     }
 
     async fn stream(&mut self, key: &[u8], length: usize) -> Outcome {
@@ -324,9 +375,23 @@ impl<'a> Session<'a> {
             }
             "client" => self.client(arguments)?,
             "command" => command::describe(arguments)?,
-            "config" => server::config(self.shared, arguments)?,
-            "info" => server::info(self.shared, arguments),
-            _ => server::stateless(command)?,
+            "config" if server::is_config_set(command) => {
+                let reply = server::config_set(&self.admit(&[], true).await?, command).await?;
+                self.settle().await;
+                reply
+            }
+            "config" => server::config(&self.unadmitted().await?, arguments)?,
+            "info" => info::run(&self.unadmitted().await?, arguments).await,
+            "select" if self.has_blocks && arguments != ["0"] => {
+                return Err(Reply::error("DB index is out of range"));
+            }
+            _ => {
+                let mut database = self.database;
+                let now_ms = self.shared.state.clock.unix().0.cast_signed();
+                let reply = server::stateless(command, &mut database, now_ms)?;
+                self.select(database)?;
+                reply
+            }
         };
         self.reply_budget.hold(reply)
     }
@@ -340,17 +405,45 @@ impl<'a> Session<'a> {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return Err(Reply::Error(text.to_owned()));
         }
-        let scope = self.admit(&queue.commands, false).await?;
-        let replies = transaction::run(&scope, &queue.commands, &watched, &mut self.reply_budget);
-        Ok(replies.await?.map_or(Reply::NullArray, Reply::Array))
+        let commands = &queue.commands;
+        let _permit = match commands.iter().any(|it| it.layout == Keys::Script) {
+            true => Some(self.script_permit().await?),
+            false => None,
+        };
+        let scope = self.admit(commands, false).await?;
+        let replies = transaction::run(&scope, commands, &watched, &mut self.reply_budget);
+        let Some(replies) = replies.await? else {
+            return Ok(Reply::NullArray);
+        };
+        self.select(commands.iter().fold(self.database, transaction::selected))?;
+        Ok(Reply::Array(replies))
     }
 
-    /// Checks the credential and the limits for these commands, or for a streamed `SET`.
-    async fn admit(&mut self, commands: &[Command], is_streamed: bool) -> Outcome<Scope<'a>> {
-        let (mut is_write, mut bytes) = (is_streamed, 0_usize);
+    /// The batch must be empty.
+    fn select(&mut self, database: u8) -> Outcome<()> {
+        if let Some(pass) = self
+            .pass
+            .as_mut()
+            .filter(|it| it.scope.database != database)
+        {
+            pass.scope = pass.scope.in_space(database)?;
+        }
+        self.database = database;
+        Ok(())
+    }
+
+    /// The scope of a command that health checks send, and that no rate delays.
+    async fn unadmitted(&mut self) -> Outcome<Scope<'a>> {
+        let service = self.login.as_ref().ok_or_else(not_authenticated)?.0;
+        self.shared.scope(service, self.database, self.slots).await
+    }
+
+    /// Checks the credential and the limits for these commands, or for another write.
+    async fn admit(&mut self, commands: &[Command], mut is_write: bool) -> Outcome<Scope<'a>> {
+        let mut bytes = 0_usize;
         for command in commands {
             is_write |= command.access == Access::Write;
-            bytes += command.words.iter().map(Bytes::len).sum::<usize>();
+            bytes += command.bytes();
         }
         let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
         let (shared, verb) = (self.shared, if is_write { Verb::Write } else { Verb::Read });
@@ -375,24 +468,14 @@ impl<'a> Session<'a> {
         }
         let turn = shared.turns.acquire().await.ok();
         let admitted = shared.gate.admit(account).await.map_err(failed)?;
-        let scope = Scope {
-            shared,
-            entries: if self.acks_disk {
-                &shared.entries_on_disk
-            } else {
-                &shared.entries_in_memory
-            },
-            domain: state
-                .cluster
-                .domain(&account.caller().service, None)
-                .map_err(failed)?,
-            deadline: state.clock.deadline(state.settings.limits.request_timeout),
-        };
+        let service = shared.service(&account.caller().service).map_err(failed)?;
+        let scope = shared.scope(service, self.database, self.slots).await?;
         self.pass = Some(Pass {
             scope,
             may_write: is_write,
             uncounted: count - 1,
             bytes,
+            earlier_reply_bytes: self.reply_budget.bytes(),
             admitted,
             turn,
         });
@@ -404,7 +487,9 @@ impl<'a> Session<'a> {
         let Some(pass) = self.pass.take() else {
             return;
         };
-        let bytes = pass.bytes.saturating_add(self.reply_budget.bytes());
+        let bytes = pass
+            .bytes
+            .saturating_add(self.reply_budget.bytes() - pass.earlier_reply_bytes);
         pass.admitted.add_bytes(u64::try_from(bytes).unwrap_or(0));
         drop(pass.turn);
         if let (Some(account), 1..) = (&self.account, pass.uncounted) {
@@ -438,9 +523,12 @@ impl<'a> Session<'a> {
     fn log_in(&mut self, credential: Credential) -> Result<(), Problem> {
         let shared = self.shared;
         let caller = shared.gate.authorize(&credential, Verb::Read, OPERATION)?;
-        let service = shared.state.settings.services.get(&caller.service);
-        self.has_blocks = service.is_some_and(|it| it.resp_values.as_deref() == Some("blocks"));
-        self.acks_disk = service.is_some_and(|it| it.ack.as_deref() == Some("disk"));
+        let service = shared.service(&caller.service)?;
+        service.logins.add(1);
+        (self.login, self.has_blocks) = (Some(Login(service)), service.has_blocks);
+        if service.has_blocks {
+            self.database = 0;
+        }
         self.credential = credential;
         self.account = Some(shared.gate.account(caller));
         self.connection.keep_open();

@@ -6,11 +6,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use ultrakv_cache::entry_slot;
 use ultrakv_cluster::NodeId;
-use ultrakv_wire::resp::Reply;
 
 use super::error::{arity, unknown_subcommand};
 use super::options::keyword;
-use super::{Outcome, Scope};
+use super::{Outcome, Reply, Scope};
 use crate::KvState;
 
 /// Each node's ranges of slots.
@@ -27,7 +26,11 @@ pub(super) fn advertised(state: &KvState, mut bound: SocketAddr) -> SocketAddr {
             bound.set_ip(host.ip());
         }
     }
-    settings.resp.advertise.unwrap_or(bound)
+    match settings.resp.advertise {
+        Some(given) if given.port() > 0 => given,
+        Some(given) if !given.ip().is_unspecified() => SocketAddr::new(given.ip(), bound.port()),
+        _ => bound,
+    }
 }
 
 pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
@@ -106,7 +109,7 @@ fn slots(owners: &Owners) -> Reply {
 fn shards(owners: &Owners) -> Reply {
     let mut shards = Vec::new();
     for ((id, address), ranges) in owners {
-        let node = Reply::Map(vec![
+        let node = Reply::fields(vec![
             ("id", Reply::text(id.as_str())),
             ("port", integer(address.port())),
             ("ip", Reply::text(host(*address))),
@@ -116,7 +119,7 @@ fn shards(owners: &Owners) -> Reply {
             ("health", Reply::text("online")),
         ]);
         let bounds = ranges.iter().flat_map(|&(first, last)| [first, last]);
-        shards.push(Reply::Map(vec![
+        shards.push(Reply::fields(vec![
             ("slots", Reply::Array(bounds.map(integer).collect())),
             ("nodes", Reply::Array(vec![node])),
         ]));

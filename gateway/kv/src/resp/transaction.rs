@@ -2,32 +2,34 @@
 //!
 //! Only a conflict, which guarantees that nothing was written, is retried.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use axum::http::StatusCode;
 use bytes::Bytes;
+use tokio::sync::MutexGuard;
 use ultrakv_cache::entry_slot;
-use ultrakv_cluster::{
-    COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, EntryCall, EntryChange, EntryError, EntryOptions,
-    EntryReply, EntryStep, OnlyIf,
-};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::resp::Reply;
 
 use super::command::{Access, Command, Keys};
+use super::data::keys::target;
 use super::error::{failed, unsupported};
 use super::memory::Budget;
-use super::strings::{Key, Snapshot, Value};
-use super::{LOCKS, Outcome, Scope};
+use super::options::database;
+use super::service::LOCKS;
+use super::snapshot::Snapshot;
+use super::value::ELEMENT_OVERHEAD_BYTES;
+use super::{Outcome, Reply, Scope, script};
+use crate::store::{Name, too_large};
 
-const QUEUED_COMMANDS_MAX: usize = 4_096;
-/// Keys that are read together, before their sizes are known and counted.
-const READ_KEYS_MAX: usize = 16;
+const WATCHED_KEYS_MAX: usize = 512;
 /// What a queued argument costs beside its bytes.
 const WORD_OVERHEAD_BYTES: usize = 64;
+/// Conflicts that are retried at once. After each further one, the random delay may be twice as long, up to a limit.
+const CONFLICTS_WITHOUT_DELAY: u32 = 2;
+const DELAY_DOUBLINGS_MAX: u32 = 6;
 
 /// Keys and the versions that they must still have; none for a key that was absent.
-pub(super) type Watched = BTreeMap<Bytes, Option<u64>>;
+pub(super) type Watched = BTreeMap<Name, Option<u64>>;
 
 /// The commands since `MULTI`.
 pub(super) struct Queue {
@@ -44,11 +46,8 @@ impl Queue {
             let text = format!("Command '{name}' not allowed inside a transaction");
             return Err(Reply::error(text));
         }
-        if command.layout == Keys::Zero && !matches!(name, "ping" | "echo" | "select" | "unwatch") {
+        if command.run.is_none() && command.layout != Keys::Script {
             return Err(unsupported(name, "inside a transaction"));
-        }
-        if self.commands.len() >= QUEUED_COMMANDS_MAX {
-            return Err(too_large());
         }
         for word in &mut command.words {
             self.budget.add(word.len() + WORD_OVERHEAD_BYTES)?;
@@ -60,34 +59,26 @@ impl Queue {
     }
 }
 
-fn too_large() -> Reply {
-    let detail = format!(
-        "a transaction is limited to {QUEUED_COMMANDS_MAX} commands, {COMMIT_STEPS_MAX} keys and {COMMIT_BYTES_MAX} written bytes"
-    );
-    failed(
-        Problem::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "transaction_too_large",
-            detail,
-        )
-        .hint("split it, or use a pipeline without MULTI"),
-    )
-}
-
 /// `WATCH`: notes the version of each key that is not watched yet.
 pub(super) async fn watch(scope: &Scope<'_>, keys: &[Bytes], watched: &mut Watched) -> Outcome {
     for key in keys {
-        if watched.contains_key(key) {
+        let name = (scope.database, Bytes::copy_from_slice(key));
+        if watched.contains_key(&name) {
             continue;
         }
-        if watched.len() >= COMMIT_STEPS_MAX {
-            return Err(too_large());
+        if watched.len() >= WATCHED_KEYS_MAX {
+            return Err(failed(too_large().hint("watch at most 512 keys")));
         }
-        let found = scope.entries.get(&scope.domain, key, scope.deadline).await;
-        let version = found.map_err(failed)?.map(|found| found.version);
-        watched.insert(Bytes::copy_from_slice(key), version);
+        let found = scope.store().read_one(&name).await.map_err(failed)?;
+        watched.insert(name, found.map(|found| found.version));
     }
     Ok(Reply::OK)
+}
+
+pub(super) async fn run_one(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
+    let (commands, watched) = (std::slice::from_ref(command), Watched::new());
+    let replies = run(scope, commands, &watched, budget).await?;
+    Ok(replies.and_then(|mut it| it.pop()).unwrap_or(Reply::Null))
 }
 
 /// The replies of the commands; none if a watched key has changed.
@@ -97,161 +88,125 @@ pub(super) async fn run(
     watched: &Watched,
     budget: &mut Budget,
 ) -> Outcome<Option<Vec<Reply>>> {
-    let names = names(commands, watched)?;
-    let clock = &scope.shared.state.clock;
-    let _guard = match lock_of(scope, &names, commands) {
-        Some(lock) => {
-            let locked = tokio::time::timeout(clock.remaining(scope.deadline), lock.lock()).await;
-            Some(locked.map_err(|_elapsed| failed(Problem::deadline()))?)
-        }
-        None => None,
-    };
-    while !scope.deadline.passed(clock.now()) {
-        let mut snapshot_budget = Budget::new(&scope.shared.buffer_bytes);
-        let mut snapshot = read(scope, &names, &mut snapshot_budget).await?;
-        if has_changed(watched, &snapshot) {
+    let (store, mut database) = (scope.store(), scope.database);
+    let mut all: Vec<Name> = watched.keys().cloned().collect();
+    for command in commands {
+        database = selected(database, command);
+        all.extend(names(command, database));
+    }
+    // Several keys that are only read can conflict too.
+    let can_conflict = all.len() > 1 || commands.iter().any(|it| it.access == Access::Write);
+    let _guards = lock(scope, if can_conflict { &all } else { &[] }).await?;
+    for conflicts in 0_u32.. {
+        let total = &scope.shared.buffer_bytes;
+        let mut snapshot = Snapshot::new(scope.database, store.now_ms(), Budget::new(total));
+        snapshot.read(&store, &all).await?;
+        if watched
+            .iter()
+            .any(|(name, seen)| snapshot.version(name) != *seen)
+        {
             return Ok(None);
         }
-        let mut replies = Vec::with_capacity(commands.len());
+        // Counted before the write, so that a lack of memory never hides a change.
+        let (mut replies, mut held) = (Vec::with_capacity(commands.len()), Budget::new(total));
         for command in commands {
-            // Counted before the write, so that a lack of memory never hides a change.
-            replies.push(budget.hold(snapshot.execute(command).unwrap_or_else(|error| error))?);
+            let reply = match command.layout {
+                Keys::Script if store.is_late() => return Err(failed(Problem::deadline())),
+                Keys::Script => Box::pin(script::run(scope, &mut snapshot, command)).await?,
+                _ => execute(scope, &mut snapshot, command).await?,
+            };
+            replies.push(held.hold(reply)?);
         }
-        let steps = steps(snapshot, scope.now_ms())?;
-        match write(scope, steps).await {
-            Ok(()) => return Ok(Some(replies)),
-            Err(EntryError::Conflict { .. }) => {}
-            Err(error) => return Err(failed(error)),
+        let (hits, misses) = snapshot.lookups;
+        let (steps, _counted) = snapshot.steps(&store, scope.policy)?;
+        if store.commit(steps).await.map_err(failed)? {
+            scope.service.hits.add(hits);
+            scope.service.misses.add(misses);
+            budget.absorb(held);
+            return Ok(Some(replies));
+        }
+        if let Some(doublings) = conflicts.checked_sub(CONFLICTS_WITHOUT_DELAY) {
+            let longest_ms = 2 << doublings.min(DELAY_DOUBLINGS_MAX);
+            tokio::time::sleep(Duration::from_millis(fastrand::u64(..longest_ms))).await;
+        }
+        if store.is_late() {
+            break;
         }
     }
     Err(failed(Problem::deadline()))
 }
 
-/// The distinct keys, which must be of one slot.
-fn names(commands: &[Command], watched: &Watched) -> Outcome<Vec<Bytes>> {
-    let mut names: Vec<Bytes> = watched.keys().cloned().collect();
-    for command in commands {
-        names.extend(command.keys().cloned());
+/// The reply of a command that has code, be it an error. An `Err` ends the whole transaction.
+pub(super) async fn execute(
+    scope: &Scope<'_>,
+    snapshot: &mut Snapshot,
+    command: &Command,
+) -> Outcome {
+    let (store, names) = (scope.store(), names(command, snapshot.database));
+    tokio::task::consume_budget().await;
+    if store.is_late() {
+        return Err(failed(Problem::deadline()));
     }
-    names.sort_unstable();
-    names.dedup();
-    let mut slots = names.iter().map(|name| entry_slot(name));
-    let first = slots.next();
-    if slots.any(|slot| Some(slot) != first) {
-        let text = "CROSSSLOT Keys in request don't hash to the same slot";
-        return Err(Reply::Error(text.to_owned()));
-    }
-    if names.len() > COMMIT_STEPS_MAX {
-        return Err(too_large());
-    }
-    Ok(names)
-}
-
-fn lock_of<'a>(
-    scope: &Scope<'a>,
-    names: &[Bytes],
-    commands: &[Command],
-) -> Option<&'a tokio::sync::Mutex<()>> {
-    let first = names.first()?;
-    // Several keys that are only read can conflict too.
-    let can_conflict = names.len() > 1 || commands.iter().any(|it| it.access == Access::Write);
-    let locks = &scope.shared.locks;
-    let lock = locks.get(usize::from(entry_slot(first)) % LOCKS);
-    lock.filter(|_| can_conflict)
-}
-
-fn has_changed(watched: &Watched, snapshot: &Snapshot) -> bool {
-    let version = |name: &Bytes| snapshot.keys.get(name).and_then(|key| key.version);
-    watched.iter().any(|(name, seen)| version(name) != *seen)
-}
-
-/// Reads the keys, and counts their values in `budget`.
-async fn read(scope: &Scope<'_>, names: &[Bytes], budget: &mut Budget) -> Outcome<Snapshot> {
-    let (mut keys, now_ms) = (BTreeMap::new(), scope.now_ms());
-    for names in names.chunks(READ_KEYS_MAX) {
-        let mut calls = Vec::with_capacity(names.len());
-        for name in names {
-            calls.push((name.clone(), EntryCall::Get));
+    snapshot.read(&store, &names).await?;
+    let needs_values = command.needs_values();
+    for name in &names {
+        if needs_values {
+            snapshot.load(&store, name).await?;
         }
-        let results = scope.entries.batch(&scope.domain, calls, scope.deadline);
-        let results = results.await;
-        for (name, result) in names.iter().zip(results) {
-            let mut key = Key::default();
-            if let EntryReply::Found(Some(found)) = result.map_err(failed)? {
-                budget.add(found.value.len())?;
-                key.version = Some(found.version);
-                key.value = Some(Value {
-                    expires: found.ttl_ms.map(|ms| now_ms.saturating_add_unsigned(ms)),
-                    class: found.class,
-                    bytes: found.value,
-                });
-            }
-            keys.insert(name.clone(), key);
+        match (command.access, snapshot.value_of(name)) {
+            (Access::Read, Some(_)) => snapshot.lookups.0 += 1,
+            (Access::Read, None) => snapshot.lookups.1 += 1,
+            _ => {}
         }
     }
-    Ok(Snapshot { keys, now_ms })
+    let run = command
+        .run
+        .ok_or_else(|| unsupported(command.name, "here"))?;
+    let edits = snapshot.edits;
+    let reply = run(snapshot, command).unwrap_or_else(|error| error);
+    if snapshot.edits > edits {
+        let bytes = command.bytes() + command.words.len() * ELEMENT_OVERHEAD_BYTES;
+        snapshot.budget.add(bytes)?;
+    }
+    snapshot.failure.take().map_or(Ok(reply), Err)
 }
 
-/// The time to live of what expires then.
-pub(super) fn ttl_ms(expires: Option<i64>, now_ms: i64) -> Option<u64> {
-    expires.map(|at| at.saturating_sub(now_ms).max(1).unsigned_abs())
+/// The database after a command.
+pub(super) fn selected(current: u8, command: &Command) -> u8 {
+    match (command.name, command.arguments()) {
+        ("select", [index]) => database(index).unwrap_or(current),
+        _ => current,
+    }
 }
 
-fn steps(snapshot: Snapshot, now_ms: i64) -> Outcome<Vec<EntryStep>> {
-    let (mut steps, mut bytes) = (Vec::new(), 0);
-    for (name, key) in snapshot.keys {
-        let change = match key.value {
-            Some(value) if key.is_changed => {
-                bytes += name.len() + value.bytes.len();
-                EntryChange::Put {
-                    ttl_ms: ttl_ms(value.expires, now_ms),
-                    class: value.class,
-                    value: value.bytes,
-                }
-            }
-            None if key.version.is_some() => EntryChange::Delete,
-            _ => EntryChange::Keep,
+fn names(command: &Command, database: u8) -> Vec<Name> {
+    let mut names = Vec::from_iter(command.keys().map(|key| (database, key.clone())));
+    if matches!(command.name, "copy" | "move") {
+        names.truncate(1);
+        names.extend(target(command, database).map(|target| target.0));
+    }
+    names
+}
+
+/// Takes the locks of the keys' slots, in ascending order.
+async fn lock<'a>(scope: &Scope<'a>, names: &[Name]) -> Outcome<Vec<MutexGuard<'a, ()>>> {
+    let indexes = BTreeSet::from_iter(
+        names
+            .iter()
+            .map(|it| usize::from(entry_slot(&it.1)) % LOCKS),
+    );
+    let (locks, mut guards) = (&scope.service.locks, Vec::with_capacity(indexes.len()));
+    for index in indexes {
+        let Some(lock) = locks.get(index) else {
+            continue;
         };
-        steps.push(EntryStep {
-            name,
-            expected: key.version,
-            change,
-        });
-    }
-    if steps.len() > 1 && bytes > COMMIT_BYTES_MAX {
-        return Err(too_large());
-    }
-    Ok(steps)
-}
-
-async fn write(scope: &Scope<'_>, mut steps: Vec<EntryStep>) -> Result<(), EntryError> {
-    let (entries, domain, deadline) = (scope.entries, &scope.domain, scope.deadline);
-    if steps.len() > 1 {
-        return entries.commit(domain, steps, deadline).await;
-    }
-    let Some(step) = steps.pop() else {
-        return Ok(());
-    };
-    let only_if = step.expected.map_or(OnlyIf::Absent, OnlyIf::Version);
-    match step.change {
-        EntryChange::Keep => {}
-        EntryChange::Delete => {
-            let delete = entries.delete(domain, &step.name, only_if, deadline);
-            delete.await?;
+        if let Ok(guard) = lock.try_lock() {
+            guards.push(guard);
+            continue;
         }
-        EntryChange::Put {
-            value,
-            class,
-            ttl_ms,
-        } => {
-            let options = EntryOptions {
-                class,
-                ttl_ms,
-                only_if,
-            };
-            let put = entries.put(domain, &step.name, value, options, deadline);
-            put.await?;
-        }
+        let left = scope.shared.state.clock.remaining(scope.deadline);
+        let locked = tokio::time::timeout(left, lock.lock()).await;
+        guards.push(locked.map_err(|_elapsed| failed(Problem::deadline()))?);
     }
-    Ok(())
+    Ok(guards)
 }

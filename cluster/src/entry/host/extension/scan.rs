@@ -9,7 +9,6 @@ use tokio::sync::oneshot;
 use ultrakv_actors::{Deadline, GuestWorld};
 use ultrakv_cache::EntryBox;
 use ultrakv_cluster_protocol::replica::Key;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{ExtensionMsg, ShardExtension};
 use crate::entry::host::Shared;
@@ -112,7 +111,6 @@ impl ShardExtension {
             return names;
         }
         let (prefix, now) = (scan.domain.domain.as_slice(), world.now);
-        let seed = xxh3_64(prefix);
         for slot in scan.slots.iter().copied() {
             let first = u64::from(slot) << SLOT_SHIFT;
             self.hear_of(slot, world);
@@ -120,11 +118,14 @@ impl ShardExtension {
                 names.end_at(first);
                 break;
             }
-            world.entries.visit(EntryBox(slot), prefix, |name, entry| {
-                let position = first | (xxh3_64_with_seed(name, seed) >> (u64::BITS - SLOT_SHIFT));
-                if position >= scan.from && entry.expires.is_none_or(|at| at > now) {
+            let (at, shift) = (EntryBox(slot), u64::BITS - SLOT_SHIFT);
+            let from = scan.from.saturating_sub(first) << shift;
+            world.entries.list(at, prefix, from, |hash, name, entry| {
+                let position = first | (hash >> shift);
+                if entry.expires.is_none_or(|at| at > now) {
                     names.add(position, name, scan.count);
                 }
+                position < names.until
             });
         }
         // As for any read, the tenure is checked afterwards.

@@ -1,0 +1,22 @@
+//! Guarded values: only a write that names their version changes them. The gateway builds locks and values of several entries on
+//! this rule, which no plain write can then destroy.
+
+use super::types::RECORD_BYTES_MAX;
+
+/// What a guarded value begins with.
+pub const GUARD_MARK: &[u8; 16] = b"\xffultrakv:guard\x9c\x01";
+
+/// The cluster version from which every owner keeps the rule.
+pub const GUARDS_SINCE: u16 = 5;
+
+/// How much larger than [`RECORD_BYTES_MAX`] a guarded entry may be, so that a lock can contain the largest plain value.
+pub const GUARD_BYTES_MAX: usize = 256;
+
+pub(super) fn is_guarded(value: &[u8]) -> bool {
+    value.starts_with(GUARD_MARK)
+}
+
+/// The limit for this value and its name together.
+pub(super) fn bytes_max(value: &[u8]) -> usize {
+    RECORD_BYTES_MAX + usize::from(is_guarded(value)) * GUARD_BYTES_MAX
+}

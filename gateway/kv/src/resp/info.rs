@@ -1,0 +1,109 @@
+//! `INFO`: what this node knows of the caller's service.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::server::REDIS_VERSION;
+use super::{Reply, Scope};
+use crate::store::DATABASES;
+
+/// A health check must not wait for a node that is gone.
+const COUNT_WITHIN: Duration = Duration::from_millis(500);
+
+pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
+    let is_asked = |title: &str| {
+        let names = ["all", "default", "everything", title];
+        let asks = |word: &Bytes| {
+            names
+                .iter()
+                .any(|it| word.eq_ignore_ascii_case(it.as_bytes()))
+        };
+        arguments.is_empty() || arguments.iter().any(asks)
+    };
+    let (shared, service) = (scope.shared, scope.service);
+    let (version, port) = (env!("CARGO_PKG_VERSION"), shared.port);
+    let (process, seconds) = (std::process::id(), shared.uptime.elapsed().as_secs());
+    let server = format!(
+        "redis_version:{REDIS_VERSION}\r\nserver_name:ultrakv\r\nultrakv_version:{version}\r\nredis_mode:standalone\r\n\
+         process_id:{process}\r\ntcp_port:{port}\r\nuptime_in_seconds:{seconds}\r\nuptime_in_days:{}\r\n",
+        seconds / 86_400
+    );
+    let (logouts, logins) = (service.logouts.get(), service.logins.get());
+    let clients = format!(
+        "connected_clients:{}\r\nblocked_clients:0\r\n",
+        logins.saturating_sub(logouts)
+    );
+    let [commands, hits, misses] =
+        [&service.commands, &service.hits, &service.misses].map(|it| it.get());
+    let stats = format!(
+        "total_connections_received:{logins}\r\ntotal_commands_processed:{commands}\r\nkeyspace_hits:{hits}\r\n\
+         keyspace_misses:{misses}\r\n"
+    );
+    let (mut memory, keyspace) = match is_asked("memory") || is_asked("keyspace") {
+        true => counts(scope).await.unwrap_or_default(),
+        false => Default::default(),
+    };
+    let (bytes_max, policy) = (
+        shared.state.settings.cache.entry_bytes_max,
+        scope.policy.name(),
+    );
+    let _ = write!(
+        memory,
+        "maxmemory:{bytes_max}\r\nmaxmemory_human:{}\r\nmaxmemory_policy:{policy}\r\n",
+        human(bytes_max)
+    );
+    // Some libraries switch to their cluster client on this line, and that has only database 0.
+    let cluster = format!("cluster_enabled:{}\r\n", u8::from(scope.database == 0));
+    let sections = [
+        ("Server", server.as_str()),
+        ("Clients", &clients),
+        ("Memory", &memory),
+        ("Persistence", "loading:0\r\n"),
+        ("Stats", &stats),
+        ("Replication", "role:master\r\n"),
+        ("Cluster", &cluster),
+        ("Keyspace", &keyspace),
+    ];
+    let asked = sections.into_iter().filter(|(title, _)| is_asked(title));
+    let texts = Vec::from_iter(asked.map(|(title, fields)| format!("# {title}\r\n{fields}")));
+    Reply::Verbatim(texts.join("\r\n"))
+}
+
+/// The lines on used memory and on keys; none while some slots cannot be counted.
+async fn counts(scope: &Scope<'_>) -> Option<(String, String)> {
+    let domains: Result<Vec<_>, _> = (0..DATABASES).map(|it| scope.store().domain(it)).collect();
+    let (domains, deadline) = (
+        domains.ok()?,
+        scope.shared.state.clock.deadline(COUNT_WITHIN),
+    );
+    let counts = scope
+        .service
+        .entries
+        .count(&domains, scope.slots, deadline)
+        .await
+        .ok()?;
+    let used = counts
+        .domains
+        .iter()
+        .enumerate()
+        .filter(|(_, count)| count.0 > 0);
+    let lines = used
+        .map(|(index, (keys, expiring))| format!("db{index}:keys={keys},expires={expiring}\r\n"));
+    let memory = format!(
+        "used_memory:{}\r\nused_memory_human:{}\r\n",
+        counts.bytes,
+        human(counts.bytes)
+    );
+    Some((memory, lines.collect()))
+}
+
+fn human(bytes: u64) -> String {
+    let mut units = [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K')].into_iter();
+    let Some((shift, unit)) = units.find(|(shift, _)| bytes >> shift > 0) else {
+        return format!("{bytes}B");
+    };
+    let hundredths = (u128::from(bytes) * 100) >> shift;
+    format!("{}.{:02}{unit}", hundredths / 100, hundredths % 100)
+}

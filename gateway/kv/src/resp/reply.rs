@@ -1,0 +1,120 @@
+//! Replies, and their encodings in RESP 2 and 3.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use ultrakv_wire::resp::Output;
+
+use super::number::format_float;
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Reply {
+    Status(&'static str),
+    /// A status that a script chose.
+    Line(String),
+    /// An error, starting with its class, such as `ERR`.
+    Error(String),
+    Integer(i64),
+    /// A string in RESP 2.
+    Double(f64),
+    Bulk(Bytes),
+    /// One string that is stored in pieces.
+    Pieces(Vec<Bytes>),
+    /// Text for people.
+    Verbatim(String),
+    Null,
+    NullArray,
+    Array(Vec<Self>),
+    Set(Vec<Self>),
+    /// Names and values in turn; an array in RESP 2.
+    Map(Vec<Self>),
+    /// Elements that RESP 3 groups in twos, and RESP 2 does not.
+    Pairs(Vec<Self>),
+}
+
+impl Reply {
+    pub(super) const OK: Self = Self::Status("OK");
+
+    /// An error of the class `ERR`.
+    pub(super) fn error(text: impl Display) -> Self {
+        Self::Error(format!("ERR {text}"))
+    }
+
+    pub(super) fn text(text: impl Into<String>) -> Self {
+        Self::Bulk(Bytes::from(text.into()))
+    }
+
+    pub(super) fn count(count: usize) -> Self {
+        Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
+    }
+
+    pub(super) fn flag(is_true: bool) -> Self {
+        Self::Integer(i64::from(is_true))
+    }
+
+    pub(super) fn optional(bytes: Option<Bytes>) -> Self {
+        bytes.map_or(Self::Null, Self::Bulk)
+    }
+
+    pub(super) fn strings<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Vec<Self> {
+        items.into_iter().cloned().map(Self::Bulk).collect()
+    }
+
+    pub(super) fn fields(fields: Vec<(&'static str, Self)>) -> Self {
+        let pair = |(name, value): (&'static str, Self)| [Self::Bulk(name.into()), value];
+        Self::Map(fields.into_iter().flat_map(pair).collect())
+    }
+
+    /// About how much memory its strings and lists hold.
+    pub(super) fn held_bytes(&self) -> usize {
+        match self {
+            Self::Bulk(bytes) => bytes.len(),
+            Self::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
+            Self::Verbatim(text) | Self::Line(text) => text.len(),
+            Self::Array(items) | Self::Set(items) | Self::Map(items) | Self::Pairs(items) => items
+                .iter()
+                .map(|it| size_of::<Self>() + it.held_bytes())
+                .sum(),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn encode(self, output: &mut Output, is_resp3: bool) {
+        match self {
+            Self::Status(text) => output.line(b'+', text),
+            Self::Line(text) => output.line(b'+', &text.replace(['\r', '\n'], " ")),
+            Self::Error(text) => output.line(b'-', &text.replace(['\r', '\n'], " ")),
+            Self::Integer(number) => output.number(b':', number),
+            Self::Double(number) if is_resp3 => output.line(b',', &format_float(number)),
+            Self::Double(number) => output.string(b'$', &[format_float(number).into()]),
+            Self::Bulk(bytes) => output.string(b'$', &[bytes]),
+            Self::Pieces(pieces) => output.string(b'$', &pieces),
+            Self::Verbatim(text) if is_resp3 => output.string(b'=', &["txt:".into(), text.into()]),
+            Self::Verbatim(text) => output.string(b'$', &[text.into()]),
+            Self::Null | Self::NullArray if is_resp3 => output.line(b'_', ""),
+            Self::Null => output.line(b'$', "-1"),
+            Self::NullArray => output.line(b'*', "-1"),
+            Self::Pairs(items) if is_resp3 => {
+                output.number(b'*', items.len() / 2);
+                for (index, item) in items.into_iter().enumerate() {
+                    if index % 2 == 0 {
+                        output.number(b'*', 2);
+                    }
+                    item.encode(output, is_resp3);
+                }
+            }
+            Self::Map(items) if is_resp3 => list(output, (b'%', items.len() / 2), items, is_resp3),
+            Self::Set(items) if is_resp3 => list(output, (b'~', items.len()), items, is_resp3),
+            Self::Array(items) | Self::Set(items) | Self::Map(items) | Self::Pairs(items) => {
+                list(output, (b'*', items.len()), items, is_resp3);
+            }
+        }
+    }
+}
+
+fn list(output: &mut Output, (marker, count): (u8, usize), items: Vec<Reply>, is_resp3: bool) {
+    output.number(marker, count);
+    for item in items {
+        item.encode(output, is_resp3);
+    }
+}

@@ -1,0 +1,135 @@
+//! Converts between replies and Lua values, by Redis's rules for RESP 2.
+
+use bytes::Bytes;
+use mlua::{Lua, Table, Value};
+
+use super::MEMORY_BYTES_MAX;
+use crate::resp::number::format_float;
+use crate::resp::{Outcome, Reply};
+
+const DEPTH_MAX: usize = 64;
+/// The longest status or error.
+const LINE_BYTES_MAX: usize = 4 << 10;
+
+pub(super) fn to_words(values: &[Value]) -> Outcome<Vec<Bytes>> {
+    if values.is_empty() {
+        return Err(Reply::error(
+            "Please specify at least one argument for this call",
+        ));
+    }
+    let mut left = MEMORY_BYTES_MAX;
+    let word = |value: &Value| match value {
+        Value::String(text) => {
+            // One string can be given many times.
+            left = left
+                .checked_sub(text.as_bytes().len())
+                .ok_or_else(super::stopped)?;
+            Ok(Bytes::copy_from_slice(&text.as_bytes()))
+        }
+        Value::Integer(number) => Ok(number.to_string().into()),
+        Value::Number(number) => Ok(format_float(*number).into()),
+        _ => Err(Reply::error(
+            "Command arguments must be strings or integers",
+        )),
+    };
+    values.iter().map(word).collect()
+}
+
+/// Creating strings whose hashes collide takes quadratic time, hence `is_stopped`.
+pub(super) fn to_lua(
+    lua: &Lua,
+    reply: Reply,
+    is_stopped: &dyn Fn() -> bool,
+) -> mlua::Result<Value> {
+    if is_stopped() {
+        return Err(super::lua::stop());
+    }
+    let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
+    let field = |name: &str, text: &str| lua.create_table_from([(name, text)]).map(Value::Table);
+    match reply {
+        Reply::Status(text) => field("ok", text),
+        Reply::Line(text) => field("ok", &text),
+        Reply::Error(text) => field("err", &text),
+        Reply::Integer(number) => Ok(Value::Integer(number)),
+        Reply::Double(number) => string(format_float(number).as_bytes()),
+        Reply::Bulk(bytes) => string(&bytes),
+        Reply::Pieces(pieces) => string(&pieces.concat()),
+        Reply::Verbatim(text) => string(text.as_bytes()),
+        Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
+        Reply::Array(items) | Reply::Set(items) | Reply::Map(items) | Reply::Pairs(items) => {
+            let table = lua.create_table()?;
+            for item in items {
+                table.raw_push(to_lua(lua, item, is_stopped)?)?;
+            }
+            Ok(Value::Table(table))
+        }
+    }
+}
+
+/// None if the reply would exceed the limit on memory, which tables that share their elements can.
+pub(super) fn to_reply(value: &Value) -> Option<Reply> {
+    Converter {
+        left: MEMORY_BYTES_MAX,
+    }
+    .reply(value, 0)
+}
+
+struct Converter {
+    left: usize,
+}
+
+impl Converter {
+    #[expect(clippy::as_conversions, reason = "Redis truncates the number")]
+    fn reply(&mut self, value: &Value, depth: usize) -> Option<Reply> {
+        self.left = self.left.checked_sub(size_of::<Reply>())?;
+        Some(match value {
+            Value::Boolean(true) => Reply::Integer(1),
+            Value::Integer(number) => Reply::Integer(*number),
+            Value::Number(number) => Reply::Integer(*number as i64),
+            Value::String(text) => {
+                self.left = self.left.checked_sub(text.as_bytes().len())?;
+                Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes()))
+            }
+            Value::Table(_) if depth >= DEPTH_MAX => Reply::error("reached lua stack limit"),
+            Value::Table(table) => self.table(table, depth + 1)?,
+            _ => Reply::Null,
+        })
+    }
+
+    /// Reads the table without its metamethods.
+    fn table(&mut self, table: &Table, depth: usize) -> Option<Reply> {
+        let field = |name: &str| table.raw_get::<Value>(name).unwrap_or_default();
+        let lines: [fn(String) -> Reply; 2] = [Reply::Error, Reply::Line];
+        for (name, line) in ["err", "ok"].into_iter().zip(lines) {
+            if let Value::String(text) = field(name) {
+                let bytes = text.as_bytes();
+                let text = String::from_utf8_lossy(bytes.get(..LINE_BYTES_MAX).unwrap_or(&bytes));
+                self.left = self.left.checked_sub(text.len())?;
+                return Some(line(text.into_owned()));
+            }
+        }
+        let mut items = Vec::new();
+        match (field("double"), field("map"), field("set")) {
+            (Value::Number(number), ..) => Some(Reply::Double(number)),
+            (Value::Integer(number), ..) => number.to_string().parse().ok().map(Reply::Double),
+            (_, Value::Table(map), _) => {
+                for (name, value) in map.pairs::<Value, Value>().flatten() {
+                    items.extend([self.reply(&name, depth)?, self.reply(&value, depth)?]);
+                }
+                Some(Reply::Map(items))
+            }
+            (_, _, Value::Table(set)) => {
+                for (member, _) in set.pairs::<Value, Value>().flatten() {
+                    items.push(self.reply(&member, depth)?);
+                }
+                Some(Reply::Set(items))
+            }
+            _ => {
+                for item in table.sequence_values::<Value>() {
+                    items.push(self.reply(&item.ok()?, depth)?);
+                }
+                Some(Reply::Array(items))
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! A service's entries as one store: values larger than an entry, and atomic changes of keys in any slots.
+//!
+//! Both rest on guarded values, which only a write that names their version can change. `docs/clustering.md` describes the
+//! protocol.
+
+mod commit;
+mod format;
+mod plain;
+mod read;
+mod recover;
+
+use bytes::Bytes;
+use ultrakv_actors::Domain;
+use ultrakv_actors::clock::Deadline;
+use ultrakv_cache::EntryClass;
+use ultrakv_cluster::{
+    EntryAck, EntryCall, EntryError, EntryOptions, EntryReply, EntryRouter, OnlyIf,
+};
+
+pub(crate) use self::commit::{Change, Step, too_large};
+pub(crate) use self::format::{Parts, is_guarded};
+pub(crate) use self::recover::sweep;
+use crate::KvState;
+
+/// The longest value.
+pub(crate) const VALUE_BYTES_MAX: usize = 64 << 20;
+
+/// The databases are the first key spaces.
+pub(crate) const DATABASES: u8 = 16;
+/// The key spaces of transaction records, of the parts of large values, of scripts and of `CONFIG SET`.
+const RECORDS: u8 = DATABASES;
+const PARTS: u8 = DATABASES + 1;
+pub(crate) const SCRIPTS: u8 = DATABASES + 2;
+pub(crate) const OPTIONS: u8 = DATABASES + 3;
+
+/// Calls that are sent together, and their bytes.
+const BATCH_CALLS_MAX: usize = 64;
+const BATCH_BYTES: usize = 2 << 20;
+
+/// A key space, and a key in it.
+pub(crate) type Name = (u8, Bytes);
+
+/// The entries of one service, for one request.
+#[derive(Clone, Copy)]
+pub(crate) struct Store<'a> {
+    pub(crate) state: &'a KvState,
+    pub(crate) entries: &'a EntryRouter,
+    service: &'a str,
+    pub(crate) deadline: Deadline,
+}
+
+/// An entry's content.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Content {
+    pub(crate) bytes: Bytes,
+    pub(crate) class: EntryClass,
+    /// In milliseconds since 1970.
+    pub(crate) expires: Option<i64>,
+}
+
+/// The salt under which HTTP clients find a Redis database; none for database 0.
+#[must_use]
+pub fn database_salt(database: u8) -> Option<String> {
+    (database > 0).then(|| format!("redis-db-{database}"))
+}
+
+/// The time to live of what expires then.
+pub(crate) fn ttl_ms(expires: Option<i64>, now_ms: i64) -> Option<u64> {
+    expires.map(|at| at.saturating_sub(now_ms).max(1).unsigned_abs())
+}
+
+impl<'a> Store<'a> {
+    pub(crate) const fn new(
+        state: &'a KvState,
+        entries: &'a EntryRouter,
+        service: &'a str,
+        deadline: Deadline,
+    ) -> Self {
+        Self {
+            state,
+            entries,
+            service,
+            deadline,
+        }
+    }
+
+    pub(crate) fn domain(&self, space: u8) -> Result<Domain, EntryError> {
+        let salt = match space {
+            ..DATABASES => database_salt(space),
+            // No HTTP header can hold this salt.
+            _ => Some(format!("\0redis-{space}")),
+        };
+        let domain = self.state.cluster.domain(self.service, salt.as_deref());
+        domain.map_err(|_unknown| EntryError::DomainPurged)
+    }
+
+    /// Milliseconds since 1970.
+    pub(crate) fn now_ms(&self) -> i64 {
+        i64::try_from(self.state.clock.unix().0).unwrap_or(i64::MAX)
+    }
+
+    pub(crate) fn is_late(&self) -> bool {
+        self.deadline.passed(self.state.clock.now())
+    }
+
+    fn is_durable(&self) -> bool {
+        self.state.default_ack(self.service) == EntryAck::Disk
+    }
+
+    /// The call that gives an entry this content, or deletes it.
+    fn write(&self, content: Option<Content>, only_if: OnlyIf) -> EntryCall {
+        let now_ms = self.now_ms();
+        match content.filter(|it| it.expires.is_none_or(|at| at > now_ms)) {
+            None => EntryCall::Delete { only_if },
+            Some(content) => EntryCall::Put {
+                value: content.bytes,
+                options: EntryOptions {
+                    class: content.class,
+                    ttl_ms: ttl_ms(content.expires, now_ms),
+                    only_if,
+                },
+            },
+        }
+    }
+
+    /// Runs calls about distinct names, and returns their results in order.
+    async fn each(&self, calls: Vec<(Name, EntryCall)>) -> Vec<Result<EntryReply, EntryError>> {
+        let (mut results, mut calls) = (Vec::new(), calls.into_iter().peekable());
+        while let Some(&((space, _), _)) = calls.peek() {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while batch.len() < BATCH_CALLS_MAX
+                && bytes < BATCH_BYTES
+                && let Some(((_, key), call)) = calls.next_if(|(name, _)| name.0 == space)
+            {
+                if let EntryCall::Put { value, .. } = &call {
+                    bytes += value.len();
+                }
+                batch.push((key, call));
+            }
+            match self.domain(space) {
+                Ok(domain) => {
+                    results.extend(self.entries.batch(&domain, batch, self.deadline).await);
+                }
+                Err(error) => results.extend(batch.iter().map(|_| Err(error))),
+            }
+        }
+        results
+    }
+}

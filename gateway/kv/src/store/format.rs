@@ -1,0 +1,243 @@
+//! Guarded values and transaction records, format 1. Numbers are big-endian.
+//!
+//! ```text
+//! parts    guard mark · 'P' · reference
+//! lock     guard mark · 'L' · id 16 · old content · new content
+//! record   1 · state u8 · began u64 · (space u8 · length u16 · key · old parts · new parts)*
+//!
+//! reference   id 16 · index u32 · length u32          optional: 0, or 1 and the reference
+//! content     0 if absent, else 1 (kept) or 2 (cached) · expires i64, 0 for never · length u32 · bytes
+//! ```
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use ultrakv_cache::EntryClass;
+use ultrakv_cluster::entry::GUARD_MARK;
+
+use super::{Content, Name, PARTS, VALUE_BYTES_MAX};
+
+/// The bytes of each part but the last.
+pub(super) const PART_BYTES: usize = 512 << 10;
+
+const RECORD_FORMAT: u8 = 1;
+
+/// Identifies one attempt of a transaction.
+pub(super) type Id = [u8; 16];
+
+pub(crate) fn is_guarded(value: &[u8]) -> bool {
+    value.starts_with(GUARD_MARK)
+}
+
+/// Where a large value is. Its parts are written once, and deleted when the value is replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Parts {
+    /// The transaction that wrote it, and the key's position there.
+    pub(super) id: Id,
+    pub(super) index: usize,
+    pub(crate) length: usize,
+}
+
+/// A key that a transaction holds, and what it contains if that aborts and if it commits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Lock {
+    pub(super) id: Id,
+    pub(super) old: Option<Content>,
+    pub(super) new: Option<Content>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Pending,
+    Committed,
+    Aborted,
+}
+
+/// Decides a transaction, and lists what must be cleaned up afterwards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Record {
+    pub(super) state: State,
+    /// In milliseconds since 1970.
+    pub(super) began: i64,
+    /// Each locked key, with the parts of its old and of its new value.
+    pub(super) keys: Vec<(Name, [Option<Parts>; 2])>,
+}
+
+impl Parts {
+    /// The parts that an entry's value refers to, if it does.
+    pub(crate) fn of(value: &Bytes) -> Option<Self> {
+        Self::take(&mut body(value, b'P')?)
+    }
+
+    pub(super) fn encode(self) -> Bytes {
+        let mut out = [GUARD_MARK.as_slice(), b"P"].concat();
+        self.put(&mut out);
+        out.into()
+    }
+
+    pub(super) fn names(self) -> impl Iterator<Item = Name> {
+        (0..self.length.div_ceil(PART_BYTES)).map(move |number| {
+            let mut name = self.id.to_vec();
+            put_length(&mut name, self.index);
+            put_length(&mut name, number);
+            (PARTS, name.into())
+        })
+    }
+
+    fn put(self, out: &mut Vec<u8>) {
+        out.put_slice(&self.id);
+        put_length(out, self.index);
+        put_length(out, self.length);
+    }
+
+    fn take(input: &mut Bytes) -> Option<Self> {
+        Some(Self {
+            id: input.try_get_u128().ok()?.to_be_bytes(),
+            index: take_length(input)?,
+            // A string that looks like a collection has a short prefix.
+            length: take_length(input).filter(|it| *it <= VALUE_BYTES_MAX + PART_BYTES)?,
+        })
+    }
+}
+
+impl Lock {
+    pub(super) fn of(value: &Bytes) -> Option<Self> {
+        let input = &mut body(value, b'L')?;
+        let id = input.try_get_u128().ok()?.to_be_bytes();
+        let mut content = || {
+            let class = match input.try_get_u8().ok()? {
+                0 => return Some(None),
+                1 => EntryClass::Kept,
+                _ => EntryClass::Cached,
+            };
+            let expires = Some(input.try_get_i64().ok()?).filter(|at| *at != 0);
+            let length = take_length(input)?;
+            let bytes = take(input, length)?;
+            Some(Some(Content {
+                bytes,
+                class,
+                expires,
+            }))
+        };
+        let (old, new) = (content()?, content()?);
+        Some(Self { id, old, new })
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = [GUARD_MARK.as_slice(), b"L", &self.id].concat();
+        for content in [&self.old, &self.new] {
+            let Some(content) = content else {
+                out.put_u8(0);
+                continue;
+            };
+            out.put_u8(1 + u8::from(content.class == EntryClass::Cached));
+            out.put_i64(content.expires.unwrap_or(0));
+            put_length(&mut out, content.bytes.len());
+            out.put_slice(&content.bytes);
+        }
+        out.into()
+    }
+}
+
+impl Record {
+    pub(super) fn decode(mut input: Bytes) -> Option<Self> {
+        let state = match *take(&mut input, 2)? {
+            [RECORD_FORMAT, 0] => State::Pending,
+            [RECORD_FORMAT, 1] => State::Committed,
+            [RECORD_FORMAT, 2] => State::Aborted,
+            _ => return None,
+        };
+        let (began, mut keys) = (input.try_get_i64().ok()?, Vec::new());
+        while let Ok(space) = input.try_get_u8() {
+            let length = usize::from(input.try_get_u16().ok()?);
+            let key = take(&mut input, length)?;
+            let mut parts = || match input.try_get_u8().ok()? {
+                0 => Some(None),
+                _ => Parts::take(&mut input).map(Some),
+            };
+            keys.push(((space, key), [parts()?, parts()?]));
+        }
+        Some(Self { state, began, keys })
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let state = match self.state {
+            State::Pending => 0,
+            State::Committed => 1,
+            State::Aborted => 2,
+        };
+        let mut out = vec![RECORD_FORMAT, state];
+        out.put_i64(self.began);
+        for ((space, key), both) in &self.keys {
+            out.put_u8(*space);
+            out.put_u16(u16::try_from(key.len()).unwrap_or(u16::MAX));
+            out.put_slice(key);
+            for parts in both {
+                out.put_u8(u8::from(parts.is_some()));
+                parts.iter().for_each(|parts| parts.put(&mut out));
+            }
+        }
+        out.into()
+    }
+}
+
+fn body(value: &Bytes, kind: u8) -> Option<Bytes> {
+    let rest = value.strip_prefix(GUARD_MARK)?.strip_prefix(&[kind])?;
+    Some(value.slice_ref(rest))
+}
+
+fn put_length(out: &mut Vec<u8>, length: usize) {
+    out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+}
+
+fn take_length(input: &mut Bytes) -> Option<usize> {
+    usize::try_from(input.try_get_u32().ok()?).ok()
+}
+
+fn take(input: &mut Bytes, length: usize) -> Option<Bytes> {
+    (length <= input.len()).then(|| input.split_to(length))
+}
+
+#[cfg(test)]
+mod tests {
+    use ultrakv_cluster::entry::GUARD_BYTES_MAX;
+
+    use super::*;
+
+    const GOLDEN: &str = include_str!("format-v1.txt");
+
+    #[test]
+    fn format_1_is_encoded_as_its_golden_file() {
+        let parts = Parts {
+            id: *b"0123456789abcdef",
+            index: 3,
+            length: PART_BYTES + 1,
+        };
+        let content = |bytes, class, expires| {
+            Some(Content {
+                bytes,
+                class,
+                expires,
+            })
+        };
+        let lock = Lock {
+            id: parts.id,
+            old: content(Bytes::from("old"), EntryClass::Kept, None),
+            new: content(parts.encode(), EntryClass::Cached, Some(7)),
+        };
+        let record = Record {
+            state: State::Committed,
+            began: 9,
+            keys: vec![((2, Bytes::from("key")), [None, Some(parts)])],
+        };
+        let mut samples = vec![parts.encode(), lock.encode(), record.encode()];
+        samples.extend(parts.names().map(|name| name.1));
+        let lines = samples.iter().map(|it| it.escape_ascii().to_string());
+        assert_eq!(Vec::from_iter(lines), Vec::from_iter(GOLDEN.lines()));
+        assert_eq!(Parts::of(&samples[0]), Some(parts));
+        assert_eq!(Lock::of(&samples[1]), Some(lock));
+        assert_eq!(Record::decode(samples[2].clone()), Some(record));
+        assert!(samples[1].len() <= GUARD_BYTES_MAX);
+        for length in 0..samples[1].len() {
+            assert_eq!(Lock::of(&samples[1].slice(..length)), None);
+        }
+    }
+}

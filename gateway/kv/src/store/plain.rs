@@ -1,0 +1,93 @@
+//! Single reads and writes for clients that know nothing of locks and parts: the HTTP API.
+
+use ultrakv_actors::Domain;
+use ultrakv_cluster::entry::RECORD_BYTES_MAX;
+use ultrakv_cluster::{EntryError, EntryFound, EntryRefusal, OnlyIf};
+use ultrakv_gateway_core::problem::Problem;
+
+use super::{DATABASES, Name, Parts, Store, is_guarded};
+
+impl Store<'_> {
+    /// The key's name, if the domain is a Redis database. No other has guarded values.
+    fn name(&self, domain: &Domain, key: &[u8]) -> Option<Name> {
+        let is_domain = |it: &u8| {
+            self.domain(*it)
+                .is_ok_and(|it| it.effective == domain.effective)
+        };
+        Some(((0..DATABASES).find(is_domain)?, key.to_vec().into()))
+    }
+
+    /// The entry, and whether a write may name its version.
+    pub(crate) async fn get(
+        &self,
+        domain: &Domain,
+        key: &[u8],
+    ) -> Result<Option<(EntryFound, bool)>, Problem> {
+        let found = self.entries.get(domain, key, self.deadline).await?;
+        let guarded = found.as_ref().filter(|it| is_guarded(&it.value));
+        let Some(name) = guarded.and_then(|_| self.name(domain, key)) else {
+            return Ok(found.map(|found| (found, true)));
+        };
+        let Some(mut found) = Box::pin(self.read_one(&name)).await? else {
+            return Ok(None);
+        };
+        let Some(parts) = Parts::of(&found.value) else {
+            return Ok(Some((found, true)));
+        };
+        if parts.length > RECORD_BYTES_MAX {
+            return Err(Problem::from(EntryError::from(EntryRefusal::TooLarge))
+                .hint("read it with a Redis client"));
+        }
+        let Some(value) = Box::pin(self.assemble(&name, &found, parts)).await? else {
+            let is_evicted = Box::pin(self.read_one(&name))
+                .await?
+                .is_none_or(|it| it.version == found.version);
+            return if is_evicted {
+                Ok(None)
+            } else {
+                Err(EntryError::Unavailable.into())
+            };
+        };
+        found.value = value;
+        Ok(Some((found, false)))
+    }
+
+    /// Runs a conditional write, also on a key that is locked or has parts.
+    pub(crate) async fn write_one<T, F: Future<Output = Result<T, EntryError>>>(
+        &self,
+        (domain, key): (&Domain, &[u8]),
+        only_if: OnlyIf,
+        write: impl Fn(OnlyIf) -> F,
+    ) -> Result<T, Problem> {
+        let (mut condition, mut replaced) = (only_if, None);
+        loop {
+            let conflict = match write(condition).await {
+                Ok(done) => {
+                    if let Some(parts) = replaced
+                        && let Err(error) = Box::pin(self.discard(parts)).await
+                    {
+                        tracing::warn!(%error, "the parts of a replaced value were not deleted");
+                    }
+                    return Ok(done);
+                }
+                Err(conflict @ EntryError::Conflict { .. }) => conflict,
+                Err(error) => return Err(error.into()),
+            };
+            let name = self.name(domain, key).ok_or(conflict)?;
+            let found = Box::pin(self.read_one(&name)).await?;
+            let version = found.as_ref().map(|found| found.version);
+            replaced = found.and_then(|found| Parts::of(&found.value));
+            condition = match (only_if, version.filter(|_| replaced.is_some())) {
+                (OnlyIf::Always | OnlyIf::Present, Some(version)) => OnlyIf::Version(version),
+                (_, Some(_)) => return Err(EntryError::Conflict { version: None }.into()),
+                (OnlyIf::Always, None) => only_if,
+                (OnlyIf::Present, None) if version.is_some() => only_if,
+                (OnlyIf::Absent, None) if version.is_none() => only_if,
+                _ => return Err(EntryError::Conflict { version }.into()),
+            };
+            if self.is_late() {
+                return Err(Problem::deadline());
+            }
+        }
+    }
+}
