@@ -1,6 +1,7 @@
 //! Command-line definitions. Settings are interpreted by `config`, and other options by their command.
 
 mod backup;
+mod bench;
 mod cluster;
 mod diagnose;
 mod import;
@@ -20,6 +21,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use ultrakv_cluster::lane::tls::NODE_DAYS_DEFAULT;
 
 pub(crate) use backup::{BackupCommand, LocationArguments, TransferArguments};
+pub(crate) use bench::BenchArguments;
 pub(crate) use cluster::{
     AdminArguments, ClusterCommand, JobArguments, JobOptions, NodeCommand, NodeDrainArguments,
     NodeJoinArguments, RebalanceArguments, Throttle,
@@ -82,6 +84,8 @@ pub(crate) enum Command {
     Start(StartArguments),
     /// Run a local cluster that reuses a prefix, loses a node and adds one.
     Demo(DemoArguments),
+    /// Measure a running node or cluster as an inference engine would use it.
+    Bench(BenchArguments),
     /// Print the statistics of a running node.
     Stats(StatsArguments),
     /// Watch the cluster's hits, latency, throughput, memory, nodes and GPUs.
@@ -124,7 +128,7 @@ pub(crate) enum Command {
     /// Salvage or discard a stopped node's entries, or recover a cluster from it.
     #[command(subcommand)]
     Storage(StorageCommand),
-    /// Copy the string keys of a running Redis or Valkey into entries, with their TTLs.
+    /// Copy the keys of a running Redis or Valkey into entries, with their TTLs.
     Import(ImportArguments),
     /// Download models from the Hugging Face hub.
     #[command(subcommand)]
@@ -203,6 +207,7 @@ fn without_scheme(text: &str) -> Result<String, Infallible> {
 #[command(after_help = "\
 Examples:
   ultrakv start
+  ultrakv start --nodes 3                                           a temporary cluster on this machine
   ultrakv start --config kv.yaml --env-file production.env
   ultrakv start --http 127.0.0.1:0 --admin 127.0.0.1:0 --announce /run/ultrakv.json
   ultrakv start --services                                          with the six business services on 8000 to 8005
@@ -220,6 +225,14 @@ pub(crate) struct StartArguments {
     /// Once ready, write the node's addresses, process id and node id to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub(crate) announce: Option<PathBuf>,
+    /// Run a temporary cluster of so many nodes on this machine. Each node's ports are 10 above the previous one's.
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u16).range(1..=9),
+        conflicts_with_all = ["certs", "data", "address", "join", "found", "services", "announce"]
+    )]
+    pub(crate) nodes: Option<u16>,
     /// Stop when stdin closes, so that the node cannot outlive whoever started it.
     #[arg(long, hide = true)]
     pub(crate) stop_with_stdin: bool,

@@ -1,6 +1,7 @@
 //! Dispatches the subcommands, each of which has its own module.
 
 mod backup;
+mod bench;
 mod certs;
 mod cluster;
 mod config;
@@ -29,7 +30,11 @@ use crate::exit::{Failure, Status};
 /// Runs the command.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     match &arguments.command {
-        Command::Start(arguments) => start::run(arguments),
+        Command::Start(arguments) => match arguments.nodes {
+            Some(count) => demo::local::run(&arguments.settings, count),
+            None => start::run(arguments),
+        },
+        Command::Bench(arguments) => bench::run(arguments),
         Command::Demo(arguments) => demo::run(arguments),
         Command::Stats(arguments) => block_on(stats::run(arguments)),
         Command::Monitor(arguments) => block_on(monitor::run(arguments)),

@@ -2,7 +2,7 @@
 
 mod files;
 mod plan;
-mod shape;
+pub(super) mod shape;
 
 use serde::Serialize;
 use ultrakv_config::{ConfigError, Problem, Warning, effective, schema, to_yaml};

@@ -5,6 +5,7 @@ mod ask;
 mod child;
 mod cluster;
 mod entries;
+pub(super) mod local;
 mod outcome;
 mod report;
 mod script;
@@ -111,6 +112,9 @@ async fn keep(cluster: &mut DemoCluster, interrupts: &mut Interrupts) -> Result<
             "\n  {name}  http://{http}  (page: /docs)  admin http://{admin}  (metrics: /metrics)\n          \
              try: ultrakv stats --url http://{http}; ultrakv cluster layout --admin http://{admin}"
         ));
+        if let Some(address) = node.announced.resp {
+            told.push_str(&format!("\n          redis://{address}"));
+        }
         for (service, door) in &node.announced.services {
             told.push_str(&format!(
                 "\n          {service}  http://{door}  (page: /docs)"
@@ -119,6 +123,7 @@ async fn keep(cluster: &mut DemoCluster, interrupts: &mut Interrupts) -> Result<
     }
     output::note(&told);
     tokio::select! {
+        biased;
         _ = interrupts.next() => Ok(()),
         failure = cluster.wait_for_end() => Err(failure),
     }

@@ -15,9 +15,9 @@ use crate::hub::{self, Part};
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 /// A shape and where it came from.
-pub(super) struct Found {
+pub(crate) struct Found {
     /// The shape.
-    pub(super) shape: Shape,
+    pub(crate) shape: Shape,
     /// In words.
     pub(super) from: String,
 }
@@ -86,7 +86,7 @@ fn reference() -> Shape {
 }
 
 /// That of a folder, or of a model that a hub has.
-fn of_model(given: &Path) -> Result<Found, Failure> {
+pub(crate) fn of_model(given: &Path) -> Result<Found, Failure> {
     of_folder(&block_on(hub::folder(given, Part::Config))?)
 }
 

@@ -4,6 +4,7 @@
 //! its stdin closes, which covers the case that the demo itself is killed.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -36,18 +37,14 @@ const KEPT: [&str; 8] = [
     "RAYON_NUM_THREADS",
     "SYSTEMROOT",
 ];
-/// Small nodes, so that four of them fit on two cores and a little memory. Two copies of a block, so that the loss of
-/// one node costs no hit; and what a lost node held is copied again at once rather than after half a minute.
-const SETTINGS: [&str; 10] = [
+/// The first settings of every node, which later ones replace.
+const SETTINGS: [&str; 7] = [
+    "http.bind=127.0.0.1:0",
+    "admin.bind=127.0.0.1:0",
     "cluster.bind=127.0.0.1:0",
     "cluster.bulk_bind=127.0.0.1:0",
-    "cluster.block_copies=2",
-    "cluster.repair_delay=1s",
-    "cluster.directory_bytes_max=16MiB",
-    "cache.bytes_max=128MiB",
-    "cache.entry_bytes_max=16MiB",
-    "cache.devices=1",
-    "model.threads=1",
+    "log.level=info",
+    "log.format=text",
     "limits.drain_timeout=1s",
 ];
 
@@ -65,6 +62,8 @@ pub(super) struct Place<'a> {
     pub(super) seeds: Vec<SocketAddr>,
     /// Settings beside those of every node.
     pub(super) settings: Vec<String>,
+    /// The user's settings files. With them, the node also gets the user's environment.
+    pub(super) files: Option<&'a [OsString]>,
 }
 
 /// A node: starting, running, or killed.
@@ -91,6 +90,7 @@ impl DemoNode {
             model,
             seeds,
             settings,
+            files,
         } = place;
         let file = |ending: &str| folder.join(format!("{name}.{ending}"));
         let (announce, log) = (file("json"), file("log"));
@@ -98,8 +98,6 @@ impl DemoNode {
         let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
         command
             .args(["start", "--stop-with-stdin"])
-            .args(["--http", "127.0.0.1:0", "--admin", "127.0.0.1:0"])
-            .args(["--log-level", "info", "--log-format", "text"])
             .arg("--announce")
             .arg(&announce)
             .arg("--certs")
@@ -123,12 +121,14 @@ impl DemoNode {
                 .arg("--join")
                 .args(seeds.iter().map(SocketAddr::to_string));
         }
+        let kept = KEPT
+            .iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?)));
+        match files {
+            Some(files) => command.args(*files),
+            None => command.env_clear().envs(kept),
+        };
         let child = command
-            .env_clear()
-            .envs(
-                KEPT.iter()
-                    .filter_map(|name| Some((name, std::env::var_os(name)?))),
-            )
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(File::create(&log).map_err(cannot)?)

@@ -1,5 +1,6 @@
 //! The demo's cluster: creates a CA and certificates in a temporary directory, and starts and kills nodes.
 
+use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,13 +29,28 @@ const SETTLES: Patience = Patience {
 /// Between two looks at what changes on other nodes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// What nodes are told where the services have doors: answers are short, because the model says nothing of sense, and the demo asks more
-/// than a client may. Nobody is killed here, so that no node is given up because the machine is busy for a second. Webhooks are registered
-/// at the server that the doors' descriptions name, which nobody ever finds: `.example` is no domain.
-const WITH_SERVICES: [&str; 9] = [
+/// Four nodes must fit on two cores. With two copies of each block, repaired at once, the loss of a node costs no hit.
+const SMALL: [&str; 7] = [
+    "cluster.block_copies=2",
+    "cluster.repair_delay=1s",
+    "cluster.directory_bytes_max=16MiB",
+    "cache.bytes_max=128MiB",
+    "cache.entry_bytes_max=16MiB",
+    "cache.devices=1",
+    "model.threads=1",
+];
+
+/// No node is declared down because the machine is busy for a second.
+pub(super) const LONG_TIMEOUTS: [&str; 3] = [
     "cluster.heartbeat_ms=250",
     "cluster.election_ms_min=800",
     "cluster.election_ms_max=2000",
+];
+
+/// What nodes are told where the services have doors: answers are short, because the model says nothing of sense, and the demo asks more
+/// than a client may. Webhooks are registered
+/// at the server that the doors' descriptions name, which nobody ever finds: `.example` is no domain.
+const WITH_SERVICES: [&str; 6] = [
     "service_doors.open=true",
     "limits.rates=false",
     "process.default_max_length=32",
@@ -115,23 +131,24 @@ impl DemoCluster {
 
     /// What the next node is told of the services' doors: the first has them where clients look for them, if nobody else stands there.
     fn settings(&self) -> Vec<String> {
+        let small = SMALL.into_iter().map(str::to_owned);
         if !self.has_services {
-            return Vec::new();
+            return small.collect();
         }
         let is_free = |port| TcpListener::bind(ports::loopback(port)).is_ok();
         let documented =
             self.nodes.is_empty() && ports::SERVICES.iter().all(|(_, port)| is_free(*port));
         let anywhere = ports::SERVICES.iter().filter(|_| !documented);
         let anywhere = anywhere.map(|(name, _)| format!("services.{name}.port=0"));
-        WITH_SERVICES
-            .map(str::to_owned)
-            .into_iter()
+        let fixed = LONG_TIMEOUTS.into_iter().chain(WITH_SERVICES);
+        small
+            .chain(fixed.map(str::to_owned))
             .chain(anywhere)
             .collect()
     }
 
     /// Makes certificates for one more node and starts it: the first founds, the others ask all that run.
-    fn spawn(&mut self) -> Result<(), Failure> {
+    fn spawn(&mut self, settings: Vec<String>, files: Option<&[OsString]>) -> Result<(), Failure> {
         let number = self.nodes.len() + 1;
         let name = format!("node-{number}");
         let certs = self.folder.0.join(format!("{name}.certs"));
@@ -149,7 +166,8 @@ impl DemoCluster {
             certs,
             model: self.model.as_deref(),
             seeds: self.seeds()?,
-            settings: self.settings(),
+            settings,
+            files,
         };
         self.nodes.push(DemoNode::spawn(&place, &self.clock)?);
         Ok(())
@@ -169,12 +187,30 @@ impl DemoCluster {
     pub(super) async fn start(&mut self, count: usize) -> Result<(), Failure> {
         let first = self.nodes.len();
         for _ in 0..count {
-            self.spawn()?;
+            self.spawn(self.settings(), None)?;
         }
         for node in self.nodes.iter_mut().skip(first) {
             node.ready().await?;
         }
         Ok(())
+    }
+
+    /// Starts one more node with the user's settings, and waits until it is ready.
+    pub(super) async fn add(
+        &mut self,
+        settings: Vec<String>,
+        files: &[OsString],
+    ) -> Result<(), Failure> {
+        self.spawn(settings, Some(files))?;
+        match self.nodes.last_mut() {
+            Some(node) => node.ready().await,
+            None => Ok(()),
+        }
+    }
+
+    /// The directory of the nodes' logs and data.
+    pub(super) fn folder(&self) -> &Path {
+        &self.folder.0
     }
 
     /// The nodes, in the order of their start.

@@ -1,0 +1,215 @@
+//! `ultrakv bench`: stores prompts as an engine does, looks them up, loads them, and checks their bytes.
+
+mod connection;
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use serde::Serialize;
+use ultrakv_actors::Clock;
+
+use self::connection::{Connection, Member, Options, Prompt};
+use super::config::shape;
+use crate::args::BenchArguments;
+use crate::client::read_token;
+use crate::exit::{Failure, Status};
+use crate::{format, output};
+
+/// vLLM's default.
+const BLOCK_TOKENS: u32 = 16;
+/// A prompt is in memory three times.
+const PROMPT_BYTES_MAX: u32 = 2 << 30;
+
+#[derive(Serialize)]
+struct Report {
+    block_bytes: u32,
+    blocks_per_prompt: u32,
+    /// The transport to each node that took blocks, by its address.
+    nodes: BTreeMap<String, &'static str>,
+    /// Blocks that were declined, or evicted before their load.
+    missed_blocks: u64,
+    lookup_ms: f64,
+    store: Rate,
+    load: Rate,
+}
+
+#[derive(Serialize)]
+struct Rate {
+    gb_per_second: f64,
+    tokens_per_second: f64,
+}
+
+/// For each prompt, the seconds of its lookup, and its blocks a second.
+#[derive(Default)]
+struct Samples {
+    lookups: Vec<f64>,
+    stores: Vec<f64>,
+    loads: Vec<f64>,
+    missed_blocks: u64,
+}
+
+struct Cluster<'a> {
+    options: &'a Options,
+    seed: Connection,
+    /// By node id.
+    members: BTreeMap<String, Connection>,
+}
+
+pub(super) fn run(arguments: &BenchArguments) -> Result<(), Failure> {
+    let (client, blocks) = (&arguments.client, arguments.tokens / BLOCK_TOKENS);
+    let block_bytes = block_bytes(arguments, blocks)?;
+    let token = client.token_file.as_deref().map(|it| read_token(it, None));
+    let options = Options {
+        token: token.transpose()?,
+        timeout: client.timeout,
+        may_share: !arguments.tcp,
+    };
+    let mut cluster = Cluster {
+        options: &options,
+        seed: Connection::open(&address(&client.url)?, &options)?,
+        members: BTreeMap::new(),
+    };
+    let (mut prompt, mut samples) = (Prompt::new(blocks, block_bytes)?, Samples::default());
+    for _ in 0..arguments.prompts {
+        prompt.renew()?;
+        cluster.measure(&mut prompt, &mut samples)?;
+    }
+    if samples.loads.is_empty() {
+        let failure = Failure::new(Status::Failed, "the cache kept none of the blocks");
+        return Err(failure
+            .code("bench_nothing_stored")
+            .hint("check the budget and the service's quota with `ultrakv doctor`"));
+    }
+    let rate = |samples: Vec<f64>| {
+        let blocks_per_second = median(samples);
+        Rate {
+            gb_per_second: blocks_per_second * f64::from(block_bytes) / 1e9,
+            tokens_per_second: blocks_per_second * f64::from(BLOCK_TOKENS),
+        }
+    };
+    let report = Report {
+        block_bytes,
+        blocks_per_prompt: blocks,
+        nodes: cluster.members.values().map(Connection::describe).collect(),
+        missed_blocks: samples.missed_blocks,
+        lookup_ms: median(samples.lookups) * 1e3,
+        store: rate(samples.stores),
+        load: rate(samples.loads),
+    };
+    output::result(client.output, &report, || print(&report, arguments.prompts))
+}
+
+fn block_bytes(arguments: &BenchArguments, blocks: u32) -> Result<u32, Failure> {
+    let mut token_bytes = u64::from(arguments.token_bytes);
+    if let Some(model) = &arguments.model {
+        let shape = shape::of_model(model)?.shape;
+        // Keys and values, of two bytes each.
+        let factors = [shape.layers, shape.kv_heads, shape.head_size, 2, 2];
+        token_bytes = factors.into_iter().map(u64::from).product();
+    }
+    let bytes = u32::try_from(token_bytes * u64::from(BLOCK_TOKENS)).ok();
+    bytes
+        .filter(|it| (1..=PROMPT_BYTES_MAX / blocks).contains(it))
+        .ok_or_else(|| {
+            let failure = Failure::new(Status::Usage, "a prompt's pages must take 1 byte to 2 GiB");
+            failure.code("bench_prompt_size").hint("lower --tokens")
+        })
+}
+
+/// The host and port of a URL without TLS.
+fn address(url: &str) -> Result<String, Failure> {
+    let rest = url.strip_prefix("http://").unwrap_or(url);
+    let parsed = reqwest::Url::parse(&format!("http://{rest}"))
+        .ok()
+        .filter(|_| !rest.contains("://"));
+    let address = parsed.and_then(|it| {
+        Some(format!(
+            "{}:{}",
+            it.host_str()?,
+            it.port_or_known_default()?
+        ))
+    });
+    address.ok_or_else(|| {
+        let failure = Failure::new(Status::Usage, format!("{url}: is not an http:// URL"));
+        failure
+            .code("bench_url_invalid")
+            .hint("this command cannot use TLS; measure a node without it")
+    })
+}
+
+impl Cluster<'_> {
+    /// The seed relays for a member that has no reachable address.
+    fn connection(&mut self, member: &Member) -> Result<&mut Connection, Failure> {
+        Ok(match self.members.entry(member.id.clone()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let direct = Connection::open(&member.address, self.options).ok();
+                new.insert(match direct.filter(|it| it.node == member.id) {
+                    Some(direct) => direct,
+                    None => Connection::open(&self.seed.address, self.options)?,
+                })
+            }
+        })
+    }
+
+    fn measure(&mut self, prompt: &mut Prompt, samples: &mut Samples) -> Result<(), Failure> {
+        let clock = Clock::machine();
+        let (_, target) = self.seed.locate(prompt)?;
+        let connection = self.connection(&target)?;
+        connection.register(prompt)?;
+        let watch = clock.stopwatch();
+        let stored = connection.store(prompt)?;
+        let store_seconds = watch.elapsed().as_secs_f64();
+
+        let watch = clock.stopwatch();
+        let (cached, holder) = self.seed.locate(prompt)?;
+        samples.lookups.push(watch.elapsed().as_secs_f64());
+
+        let connection = self.connection(&holder)?;
+        connection.register(prompt)?;
+        let watch = clock.stopwatch();
+        let loaded = connection.load(prompt, cached)?;
+        let load_seconds = watch.elapsed().as_secs_f64();
+        connection.verify(prompt, loaded)?;
+        samples.missed_blocks += u64::from(prompt.blocks.saturating_sub(loaded));
+        if loaded > 0 {
+            samples.stores.push(f64::from(stored) / store_seconds);
+            samples.loads.push(f64::from(loaded) / load_seconds);
+        }
+        Ok(())
+    }
+}
+
+fn median(mut samples: Vec<f64>) -> f64 {
+    samples.sort_by(f64::total_cmp);
+    samples.get(samples.len() / 2).copied().unwrap_or(0.0)
+}
+
+fn print(report: &Report, prompts: u16) -> Result<(), Failure> {
+    let (blocks, size) = (
+        report.blocks_per_prompt,
+        format::bytes(report.block_bytes.into()),
+    );
+    output::data(&format!(
+        "{prompts} prompts of {blocks} blocks of {size}, one at a time on one connection; medians"
+    ))?;
+    for (address, transport) in &report.nodes {
+        output::data(&format!("node {address} through {transport}"))?;
+    }
+    let rows = [("store", &report.store), ("load", &report.load)].map(|(name, rate)| {
+        vec![
+            name.to_owned(),
+            format!("{:.2}", rate.gb_per_second),
+            format!("{:.0}", rate.tokens_per_second),
+        ]
+    });
+    output::print_figures(&["", "GB/s", "tokens/s"], &rows)?;
+    output::data(&format!("lookup {:.2} ms", report.lookup_ms))?;
+    if report.missed_blocks > 0 {
+        output::note(&format!(
+            "the cache did not keep {} blocks",
+            report.missed_blocks
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,57 @@
+"""`ultrakv bench` and `ultrakv start --nodes`."""
+
+import json
+import re
+import subprocess
+
+import clientlib
+import pytest
+import redis
+from misbehaving import TOKENS
+
+SMALL = ["--tokens", "64", "--prompts", "3", "--timeout", "60s", "-o", "json"]
+
+
+def bench(binary, url, *flags):
+    return subprocess.run([binary, "bench", "--url", url, *SMALL, *map(str, flags)], capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(("flags", "transport"), [([], "shared memory"), (["--tcp"], "TCP")])
+def test_a_node_is_measured_with_the_pages_of_a_model(binary, node, tmp_path, flags, transport):
+    (tmp_path / "config.json").write_text('{"num_hidden_layers": 4, "num_attention_heads": 8, "num_key_value_heads": 2, "hidden_size": 64}')
+    report = json.loads(bench(binary, clientlib.url(node), "--model", tmp_path, *flags).stdout)
+    assert (report["block_bytes"], report["blocks_per_prompt"], report["missed_blocks"]) == (4096, 4, 0)
+    assert list(report["nodes"].values()) == [transport]
+    assert report["load"]["gb_per_second"] * 1e9 == pytest.approx(report["load"]["tokens_per_second"] * 256)
+
+
+def test_errors_have_a_status_and_name_their_cause(binary, guarded, tmp_path):
+    url, token = clientlib.url(guarded), tmp_path / "token"
+    token.write_text(TOKENS["alpha:read"])
+    for arguments, status, cause in [
+        ([url], 4, "token_missing"),
+        ([url, "--token-file", token], 4, "read_only"),
+        ([url, "--token-bytes", 1 << 30], 2, "bench_prompt_size"),
+        (["https://127.0.0.1:1"], 2, "bench_url_invalid"),
+    ]:
+        ended = bench(binary, *arguments)
+        assert ended.returncode == status and cause in ended.stderr, ended.stderr
+
+
+def test_a_local_cluster_has_the_given_settings_and_leaves_nothing(binary, tmp_path):
+    (tmp_path / "node.yaml").write_text("resp: {bind: '127.0.0.1:0'}")
+    (tmp_path / "temporary").mkdir()
+    command = [binary, "start", "--nodes", "3", "--http", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--config", "node.yaml"]
+    options = {"cwd": tmp_path, "env": {"TMPDIR": tmp_path / "temporary"}, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, **options) as process:
+        try:
+            printed = ""
+            while printed.count("redis://") < 3 and (line := process.stderr.readline()):
+                printed += line
+            first, _, last = (redis.from_url(url, socket_timeout=120) for url in re.findall(r"redis://\S+", printed))
+            assert first.set("key", 1) and last.get("key") == b"1"
+            ended = bench(binary, re.search(r"http://\S+", printed)[0], "--token-bytes", 1024)
+            assert json.loads(ended.stdout)["missed_blocks"] == 0, ended.stderr
+        finally:
+            process.terminate()
+    assert process.returncode == 0 and not list((tmp_path / "temporary").iterdir())
