@@ -1,4 +1,4 @@
-"""The distribution installs from a wheel and from a git URL."""
+"""The distributions install from a wheel and from a git URL."""
 
 import os
 import shutil
@@ -7,6 +7,7 @@ import sys
 
 import clientlib
 import lib
+import pytest
 
 PIP = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--no-cache-dir"]
 OFFLINE = ["--no-index", "--no-deps", "--no-build-isolation"]
@@ -26,3 +27,14 @@ def test_a_wheel_built_from_a_git_url_has_both_packages(tmp_path):
     assert imported.startswith(str(site))
     for name in ("ultrakv/py.typed", "ultrakv/vllm/__init__.py", "ultra_adaptive_kv_cache_engine/py.typed"):
         assert (site / name).exists()
+
+
+@pytest.mark.parametrize("has_node", [False, True])
+def test_the_wheels_named_ultrakv_have_the_client_and_one_has_the_node(binary, tmp_path, has_node):
+    environment = os.environ | {"WHEEL_BINARY": str(binary) if has_node else ""}
+    subprocess.run([*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, lib.ROOT], env=environment, check=True)
+    version = subprocess.check_output([binary, "--version"], text=True).split()[1]
+    (wheel,) = tmp_path.glob(f"ultrakv-{version}-py3-none-{'manylinux_2_*' if has_node else 'any'}.whl")
+    lib.output(*PIP, "install", *OFFLINE, "--target", tmp_path / "site", wheel)
+    assert all((tmp_path / "site" / name / "py.typed").exists() for name in ("ultrakv", "ultra_adaptive_kv_cache_engine"))
+    assert os.access(tmp_path / "site/bin/ultrakv", os.X_OK) == has_node
