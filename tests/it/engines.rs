@@ -1,6 +1,7 @@
 //! Runs `tests/python` against real nodes: the Python package `ultrakv`, and third-party `OpenAI` clients. It is skipped
 //! where Python or its packages are absent, and fails for their absence under `CI`.
 
+use std::io::Write as _;
 use std::process::Command;
 
 use ultrakv_tests::{binary, peer, without_own_variables};
@@ -18,12 +19,19 @@ fn the_python_client_and_the_vllm_connector_pass_their_tests() {
     let mut command = Command::new(python);
     without_own_variables(&mut command);
     let output = command
-        .args(["-m", "pytest", "--quiet"])
+        .args(["-m", "pytest", "--quiet", "-rs"])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/python"))
         .env("ULTRAKV_BIN", binary().expect("a binary"))
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .output()
         .expect("python runs");
+    // Straight to stderr, which the test harness does not capture.
+    for line in String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .filter(|it| it.starts_with("SKIPPED"))
+    {
+        writeln!(std::io::stderr(), "{line}").expect("stderr is open");
+    }
     assert!(
         output.status.success(),
         "{}{}",

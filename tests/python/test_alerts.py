@@ -1,10 +1,9 @@
 """Each alert fires on its symptom, and none fires on a healthy node, according to `promtool test rules`."""
 
-import shutil
 import subprocess
 
 import lib
-import pytest
+import programs
 import yaml
 
 RULES = lib.ROOT / "deploy/prometheus/alerts.yml"
@@ -73,7 +72,7 @@ def case(series, minutes, alerts):
 
 
 def test_each_alert_fires_on_its_symptom_alone(tmp_path):
-    promtool = shutil.which("promtool") or pytest.skip("promtool is not installed")
+    promtool = programs.required("promtool")
     alerts = {rule["alert"] for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]}
     assert alerts == {alert for alert, *_ in SYMPTOMS}
     cases = [case(HEALTHY | {name: values}, [minute], [alert]) for alert, minute, name, values in SYMPTOMS]

@@ -3,12 +3,12 @@
 import concurrent.futures
 import contextlib
 import http.client
-import os
 import socket
 import uuid
 
 import clientlib
 import postgres
+import programs
 import pytest
 from clientlib import metric, wait_until
 
@@ -18,7 +18,7 @@ REQUESTS = "SELECT coalesce(sum(requests), 0) AS requests, (SELECT count(*) FROM
 @pytest.fixture(scope="module")
 def server():
     if not postgres.programs():
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("PostgreSQL is not installed; run tests/setup")
+        programs.missing("PostgreSQL")
     with contextlib.closing(postgres.Server()) as server:
         yield server
 

@@ -1,11 +1,11 @@
 """Backups on S3, against SeaweedFS on loopback. Needs `weed`, from the conda-forge package `seaweedfs`."""
 
 import os
-import shutil
 import urllib.request
 
 import clientlib
 import nodes
+import programs
 import pytest
 from backuplib import backup, equal, fill, run
 
@@ -13,7 +13,7 @@ from backuplib import backup, equal, fill, run
 @pytest.fixture
 def s3(tmp_path):
     """The environment of a server with the bucket `backups`."""
-    weed = shutil.which("weed") or pytest.skip("weed is not installed")
+    weed = programs.required("weed")
     names = [f"{part}.port{kind}" for kind in ("", ".grpc") for part in ("s3", "master", "volume", "filer")]
     ports = nodes.free_ports(len(names))
     command = [weed, "server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-dir={tmp_path}", "-master.volumeSizeLimitMB=64"]

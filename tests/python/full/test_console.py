@@ -5,9 +5,9 @@ import pathlib
 import browser
 import clientlib
 import disklib
+import programs
 import pytest
 
-pytestmark = pytest.mark.skipif(not browser.CHROMIUM, reason=browser.MISSING)
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>"
 # Few fields can hold markup, so the browser adds it to every string of the real responses, and to a job and a finding.
 WITH_MARKUP = f"""{{
@@ -21,6 +21,11 @@ WITH_MARKUP = f"""{{
     }};
 }}"""
 TOKEN = "token-of-admin-0123456789"
+
+
+@pytest.fixture(autouse=True, scope="module")
+def chromium():
+    return browser.CHROMIUM or programs.missing("chromium")
 
 
 def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str, connect) -> None:

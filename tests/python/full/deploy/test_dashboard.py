@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import time
 import urllib.error
 import urllib.parse
@@ -11,7 +10,7 @@ import urllib.request
 import clientlib
 import lib
 import nodes
-import pytest
+import programs
 import yaml
 
 DEPLOY = lib.ROOT / "deploy"
@@ -34,7 +33,7 @@ def query(port, expression):
 
 
 def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, connect):
-    program = shutil.which("prometheus") or pytest.skip("prometheus is not installed")
+    program = programs.required("prometheus")
     dashboard = json.loads((DEPLOY / "grafana/dashboard.json").read_text())
     (source,) = yaml.safe_load((DEPLOY / "grafana/datasource.yml").read_text())["datasources"]
     assert {panel["datasource"]["uid"] for panel in dashboard["panels"]} == {source["uid"]}

@@ -16,6 +16,7 @@ import subprocess
 import clientlib
 import lib
 import nodes
+import programs
 import pytest
 import yaml
 
@@ -25,7 +26,7 @@ EVERYTHING = ["businessServices=true", "serviceMonitor.enabled=true", "gpu.count
 
 
 def helm(*arguments, values=()):
-    program = shutil.which("helm") or pytest.skip("helm is not installed")
+    program = programs.required("helm")
     return lib.output(program, *arguments, CHART, *(f"--set={value}" for value in values))
 
 
@@ -162,7 +163,7 @@ def test_the_image_is_a_name_or_its_parts(value, image):
 def api_server(tmp_path, monkeypatch):
     """A Kubernetes API server without nodes, which `helm` then uses."""
     if not (shutil.which("kube-apiserver") and shutil.which("etcd")):
-        pytest.skip("kube-apiserver or etcd is not installed")
+        programs.missing("kube-apiserver or etcd")
     (client, peer, port), (cert, key) = nodes.free_ports(3), clientlib.certificate(tmp_path)
     store, url = f"http://127.0.0.1:{client}", f"https://127.0.0.1:{port}"
     (tmp_path / "tokens").write_text(f"{TOKEN},test,test,system:masters\n")
