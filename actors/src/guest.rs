@@ -134,6 +134,19 @@ impl GuestPort {
         life.put_in(GuestMessage { body, permit })
     }
 
+    /// As [`Self::try_send`], but if the shard is idle, its extension handles the message on the caller's thread before this returns.
+    ///
+    /// # Errors
+    /// If the shard is not running.
+    pub fn run_or_send(
+        &self,
+        permit: GuestPermit,
+        body: Box<dyn Any + Send>,
+    ) -> Result<(), RequestError> {
+        let life = self.port.life()?;
+        life.run_or_put_in(GuestMessage { body, permit })
+    }
+
     /// Runs the shard extension on the caller's thread, which saves a message and two wake-ups. Does nothing if the shard is busy or
     /// stopped, or its extension is not a `G`. The step must not wait; a panic in it restarts the shard.
     pub fn try_step<G: Any>(&self, step: impl FnOnce(&mut G, &mut GuestWorld<'_>)) {

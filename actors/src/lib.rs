@@ -34,6 +34,7 @@ mod persistence;
 mod placement;
 pub mod plan;
 mod prefetch;
+mod runtime;
 mod shard;
 mod shrinker;
 pub mod supervise;
@@ -60,6 +61,7 @@ pub use plan::{NodePlan, UnknownPolicy};
 pub use prefetch::{
     PrefetchHandle, PrefetchReport, PrefetchSink, SourceReport as PrefetchSourceReport, Whereabouts,
 };
+pub use runtime::entry_runtime;
 pub use shard::{
     ArenaPurge, BlockLease, BlockPage, Capacity, LeasedBlock, PolicyReport, ShardReport,
     WriteCounts,

@@ -327,6 +327,18 @@ impl Life {
         Ok(())
     }
 
+    /// Has the extension handle a message on this thread if the shard is idle and no earlier message waits. Queues it otherwise.
+    pub(crate) fn run_or_put_in(&self, message: GuestMessage) -> Result<(), RequestError> {
+        let mut unhandled = Some(message);
+        if self.inbox.lock().as_ref().is_some_and(Vec::is_empty) {
+            self.try_step(|state| {
+                let messages = unhandled.take().into_iter().collect();
+                state.visit(|guest, world| guest.handle(messages, world));
+            });
+        }
+        unhandled.map_or(Ok(()), |message| self.put_in(message))
+    }
+
     /// Has the guest take a turn.
     pub(crate) fn wake_guest(&self) {
         if !self.is_woken.swap(true, Ordering::SeqCst) {

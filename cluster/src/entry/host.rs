@@ -52,11 +52,13 @@ use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::metadata::View;
 use ultrakv_cluster_protocol::replica::{Answer, Haste, Proposal, Request, Timing};
 use ultrakv_cluster_transport::peer::{Callers, Parcel};
-use ultrakv_cluster_transport::trace;
 use ultrakv_wire::{Incarnation, NodeId};
 
 use super::EntryAck;
 use crate::throttle::Throttle;
+
+/// The largest frame of replication messages that is handled on the transport's thread.
+const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// How a node hosts slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -243,7 +245,7 @@ impl EntryHost {
 
     /// Takes what replicas of a peer say. Never waits; what finds no room is lost, and said again.
     pub fn take_note(&self, peer: NodeId, parcel: &Parcel) {
-        let notes = match note::unpack(peer, parcel) {
+        let notes = match note::unpack(peer, self.shared.plan.me, parcel) {
             Ok(notes) => notes,
             Err(error) => {
                 tracing::warn!(%peer, %error, "dropped invalid replication messages from a peer");
@@ -263,10 +265,15 @@ impl EntryHost {
             if notes.is_empty() {
                 continue;
             }
-            if let Ok(permit) = port.note(bytes) {
-                // A life that is over hears nothing.
-                let _ = port.try_send(permit, Box::new(ExtensionMsg::Notes(notes)));
-            }
+            // Copying a slot takes long, so only the messages of ordinary writes are handled on the transport's thread.
+            let is_quick = parcel.payload.len() <= INLINE_BYTES_MAX
+                && notes.iter().all(note::Note::is_append_or_ack);
+            let message = Box::new(ExtensionMsg::Notes(notes));
+            // A message that is dropped here is sent again.
+            let _ = port.note(bytes).and_then(|permit| match is_quick {
+                true => port.run_or_send(permit, message),
+                false => port.try_send(permit, message),
+            });
         }
     }
 }
@@ -357,31 +364,13 @@ impl Shared {
         &self,
         slot: u16,
         (request, ack): (Request, EntryAck),
-        payload_bytes: usize,
         deadline: Deadline,
     ) -> Result<Answer, SubmitError> {
-        let port = self.shard_of(slot).and_then(|shard| self.ports.get(shard));
-        let port = port.ok_or(SubmitError::Unsent(RequestError::Stopped))?;
-        if deadline.passed(self.links.clock.now()) {
-            return Err(SubmitError::Unsent(RequestError::Deadline));
-        }
-        if ack == EntryAck::Disk && self.log.get().is_none() {
-            // The sender's metadata is behind. It retries, and then refuses the write itself.
-            return Err(SubmitError::Unsent(RequestError::Stopped));
-        }
-        let bytes = u64::try_from(payload_bytes).unwrap_or(u64::MAX);
-        let permit = port.request(bytes).map_err(SubmitError::Unsent)?;
-        let (reply, answer) = oneshot::channel();
-        let told = ExtensionMsg::Ask {
-            slot,
-            request,
-            ack,
-            deadline,
-            is_for_a_client: trace::is_for_a_client(),
-            reply,
-        };
-        port.try_send(permit, Box::new(told))
-            .map_err(SubmitError::Unsent)?;
+        let sent = self
+            .ask_window(vec![(slot, request, ())], ack, deadline)
+            .pop();
+        let answer = sent.map_or(Err(RequestError::Stopped), |((), sent)| sent);
+        let answer = answer.map_err(SubmitError::Unsent)?;
         let left = self.links.clock.remaining(deadline);
         match tokio::time::timeout(left, answer).await {
             Ok(Ok(answer)) => Ok(answer),

@@ -263,7 +263,6 @@ impl EntryRouter {
         })?;
         let is_read = request.0.op == Op::Get;
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
-        let bytes = parcel.payload.len();
         let (shared, (Request { epoch, key, op, .. }, ack)) = (&self.inner.shared, &request);
         // A sender with an older epoch is redirected by the replica.
         let at_once = match shared.words.is_newer(slot, *epoch) {
@@ -272,7 +271,7 @@ impl EntryRouter {
         };
         let asked = match at_once {
             Some(answer) => Ok(answer),
-            None => shared.ask(slot, request, bytes, deadline).await,
+            None => shared.ask(slot, request, deadline).await,
         };
         let answer = match asked {
             Ok(answer) => answer,
@@ -417,12 +416,7 @@ impl Inner {
     }
 
     async fn here(&self, slot: u16, request: (Request, EntryAck), deadline: Deadline) -> Attempt {
-        let payload_bytes = request.0.op.payload_bytes();
-        match self
-            .shared
-            .ask(slot, request, payload_bytes, deadline)
-            .await
-        {
+        match self.shared.ask(slot, request, deadline).await {
             Ok(answer) => Attempt::Answered(answer),
             Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Again(Cause::Unserved),
             Err(SubmitError::Unsent(error)) => Attempt::Failed(error.into()),

@@ -27,7 +27,7 @@ use crate::entry::{EntryHost, EntryRouter};
 use crate::membership::ReconcilerShared;
 use crate::rate::Rates;
 
-/// Sends to other nodes: block bytes over the bulk transport, everything else over QUIC.
+/// Sends to other nodes: block bytes over the bulk transport, entries over its link if one is open, and everything else over QUIC.
 pub(crate) struct Transports {
     pub(crate) quic: QuicLane,
     pub(crate) bulk: BulkLane,
@@ -49,10 +49,21 @@ impl Caller for Transports {
         ask: Parcel,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Parcel, PeerError>> {
-        self.of(ask.kind).call(peer, trace::marked(ask), deadline)
+        let ask = trace::marked(ask);
+        if ask.kind == Kind::Entry
+            && let Some(link) = self.bulk.entry_link(peer)
+        {
+            return link.call(ask, deadline).boxed();
+        }
+        self.of(ask.kind).call(peer, ask, deadline)
     }
 
     fn post(&self, peer: NodeId, parcel: Parcel) -> bool {
+        if parcel.kind == Kind::EntryNote
+            && let Some(link) = self.bulk.entry_link(peer)
+        {
+            return link.post(&parcel);
+        }
         self.of(parcel.kind).post(peer, parcel)
     }
 

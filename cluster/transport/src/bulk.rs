@@ -9,6 +9,7 @@
 
 mod channel;
 mod io;
+pub(crate) mod link;
 mod pool;
 mod serve;
 
@@ -154,6 +155,32 @@ pub struct BulkLane {
     stop: Arc<watch::Sender<bool>>,
 }
 
+/// The open entry link to one peer; see [`BulkLane::entry_link`].
+pub struct EntryLink<'a> {
+    shared: &'a Shared,
+    link: Arc<link::Link>,
+}
+
+impl EntryLink<'_> {
+    /// As [`Caller::call`].
+    ///
+    /// # Errors
+    /// If the link is full or closes, the peer refuses the request, or the deadline passes.
+    pub async fn call(self, request: Parcel, deadline: Deadline) -> Result<Parcel, PeerError> {
+        let response = self.link.call(self.shared, request, deadline).await;
+        match &response {
+            Ok(_) => self.shared.meters.asked.increment(1),
+            Err(error) => self.shared.meters.call_failed(error.code()),
+        }
+        response
+    }
+
+    /// As [`Caller::post`].
+    pub fn post(&self, message: &Parcel) -> bool {
+        self.link.post(self.shared, message)
+    }
+}
+
 /// What every task of the lane knows.
 struct Shared {
     security: BulkSecurity,
@@ -169,6 +196,7 @@ struct Shared {
     /// In kibibytes.
     request_room: Arc<Semaphore>,
     inbound: serve::Inbound,
+    links: link::Links,
 }
 
 impl Shared {
@@ -232,6 +260,7 @@ impl BulkLane {
             stopping: AtomicBool::new(false),
             request_room: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),
             inbound: serve::Inbound::new(&limits),
+            links: RwLock::default(),
             limits,
         });
         let (stop, stopped) = watch::channel(false);
@@ -266,6 +295,18 @@ impl BulkLane {
     /// Forgets a peer that is no member any more, and ends idle connections to it.
     pub fn forget(&self, node: NodeId) {
         drop(self.shared.pools.write().remove(&node));
+        if let Some(Some(link)) = self.shared.links.read().get(&node) {
+            link.close();
+        }
+    }
+
+    /// Returns a caller for `peer` alone, which sends small messages and concurrent requests over the entry link. Returns `None`
+    /// while there is no link, and has it opened in the background.
+    #[must_use]
+    pub fn entry_link(&self, peer: NodeId) -> Option<EntryLink<'_>> {
+        let link = link::get(&self.shared, peer, &self.stop)?;
+        let shared = &self.shared;
+        Some(EntryLink { shared, link })
     }
 
     /// Stops: refuses what is new, waits for answers under way until the deadline, then ends every connection.

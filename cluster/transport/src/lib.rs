@@ -24,5 +24,5 @@ mod golden;
 mod tests;
 
 pub use address_book::{AddressBook, Direction, LaneChange, LaneError, LaneEvent, PeerState};
-pub use bulk::{BulkLane, BulkLimits, BulkPeer, BulkPlan, BulkSecurity};
+pub use bulk::{BulkLane, BulkLimits, BulkPeer, BulkPlan, BulkSecurity, EntryLink};
 pub use quic::{QuicLane, QuicLimits, QuicPlan};

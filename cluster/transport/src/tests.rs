@@ -4,6 +4,7 @@ mod bulk;
 mod fixture;
 mod golden;
 mod hostile;
+mod link;
 mod mesh;
 mod quic;
 mod untrusted;

@@ -19,16 +19,14 @@ use std::vec::IntoIter;
 
 use metrics::counter;
 use tokio::sync::oneshot;
-use ultrakv_actors::{
-    BootId, Deadline, DomainTag, GuestMessage, GuestPermit, GuestWorld, ShardGuest,
-};
+use ultrakv_actors::{BootId, DomainTag, GuestMessage, GuestPermit, GuestWorld, ShardGuest};
 use ultrakv_cache::{EntryBox, Now};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
     Answer, CopyEntry, Effect, Event, Key, Message, Ownership, Replica, Request, Rooms, Wanted,
     Wish, World, haste, is_going, is_moving, wanted,
 };
-use ultrakv_wire::{Incarnation, NodeId};
+use ultrakv_wire::Incarnation;
 
 use super::Shared;
 use super::note::{self, Note};
@@ -41,7 +39,7 @@ use super::store::BoxStore;
 use super::sweep::Sweep;
 use super::telemetry::{PROPOSALS, ReplicaMetrics, label};
 use super::tenure::SlotTenure;
-use crate::entry::{EntryAck, ticks};
+use crate::entry::ticks;
 
 /// Slots whose news are heard in one turn. A replica that becomes owner tells all others, which takes some microseconds, and the
 /// death of a node is news of thousands: blocks are read in between.
@@ -76,16 +74,7 @@ const REJOIN_DOUBLINGS_MAX: u32 = 7;
 
 /// A message to the shard extension.
 pub(super) enum ExtensionMsg {
-    /// A question about an entry, of this node or another.
-    Ask {
-        slot: u16,
-        request: Request,
-        ack: EntryAck,
-        deadline: Deadline,
-        is_for_a_client: bool,
-        reply: oneshot::Sender<Answer>,
-    },
-    /// The requests of one pipeline window.
+    /// Entry requests: a single one, or those of a pipeline window.
     Window(window::Window),
     /// A client lists names.
     Scan(scan::Scan, oneshot::Sender<scan::Names>),
@@ -149,7 +138,7 @@ pub(super) struct ShardExtension {
     promised_bytes: u64,
     rooms: Rooms,
     no_wish: Wish,
-    outbox: BTreeMap<NodeId, Vec<Note>>,
+    outbox: BTreeMap<Incarnation, Vec<Note>>,
     sweeps: Vec<Sweep>,
     /// Retired domains, and how many entries of each this life has dropped.
     swept: BTreeMap<DomainTag, u64>,
@@ -458,7 +447,7 @@ impl ShardExtension {
                     to,
                     message,
                 };
-                self.outbox.entry(to.node).or_default().push(note);
+                self.outbox.entry(to).or_default().push(note);
             }
             Effect::Propose(proposal) => {
                 let word = self.shared.words.get(slot);
@@ -537,8 +526,10 @@ impl ShardExtension {
 
     /// Sends what the turn has to say, one frame a peer where it fits.
     fn send(&mut self) {
-        for (peer, notes) in std::mem::take(&mut self.outbox) {
-            match note::pack(&notes) {
+        for (to, notes) in std::mem::take(&mut self.outbox) {
+            let is_compact = self.shared.view.load().version() >= note::COMPACT_SINCE;
+            let peer = to.node;
+            match note::pack(&notes, is_compact) {
                 Ok(parcels) => {
                     for parcel in parcels {
                         // What is lost is said again.
@@ -586,23 +577,6 @@ impl ShardGuest for ShardExtension {
                 continue;
             };
             match *told {
-                ExtensionMsg::Ask {
-                    slot,
-                    request,
-                    ack,
-                    deadline,
-                    is_for_a_client,
-                    reply,
-                } => {
-                    let admitted = self.admit((request, deadline), reply, permit, world.now);
-                    if let Some(request) = admitted {
-                        clients += usize::from(is_for_a_client);
-                        if ack == EntryAck::Disk {
-                            self.logging.required.insert(request.ticket);
-                        }
-                        windows.entry(slot).or_default().push(request);
-                    }
-                }
                 ExtensionMsg::Window(window) => {
                     clients += self.admit_window(window, &permit, &mut windows, world.now);
                 }

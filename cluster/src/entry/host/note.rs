@@ -1,13 +1,18 @@
 //! The wire format of replication messages (*notes*), which are batched into frames. A peer may send notes only in its own name.
 //!
 //! # Shape
-//! Kind `EntryNote`; header `{notes: u32}`; payload: that many notes as MessagePack, concatenated. A note is at most as large as
-//! a replica's whole write list (2 MiB) plus a few numbers.
+//! Kind `EntryNote`. The payload is the notes as MessagePack, concatenated; each is at most as large as a replica's whole write
+//! list (2 MiB) plus a few numbers.
+//!
+//! Version 2 has a fixed header: `0xc1`, 2, the number of notes (4 bytes), and the sender's and the recipient's boot id (16 bytes
+//! each), little endian. A note is `(slot, message)` with fields by position. Version 1 is sent while any member needs it: its header
+//! is `{notes}`, and a note has named fields and both incarnations.
 
 use std::io::Cursor;
 
-use bytes::Bytes;
+use bytes::Buf as _;
 use serde::{Deserialize, Serialize};
+use ultrakv_actors::BootId;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::replica::Message;
 use ultrakv_cluster_transport::peer::Parcel;
@@ -16,6 +21,12 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 /// Notes of one frame at most.
 const NOTES_MAX: u32 = 16_384;
+
+/// The first bytes of a version 2 header. No MessagePack value begins with `0xc1`.
+const COMPACT: [u8; 2] = [0xc1, 2];
+
+/// The cluster version from which every member reads version 2.
+pub(super) const COMPACT_SINCE: u16 = 5;
 
 /// What one replica says to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +41,12 @@ pub(super) struct Note {
     pub(super) message: Message,
 }
 
+impl Note {
+    pub(super) const fn is_append_or_ack(&self) -> bool {
+        matches!(self.message, Message::Append { .. } | Message::Ack { .. })
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct Head {
     notes: u32,
@@ -42,43 +59,83 @@ fn header_error(reason: String) -> WireError {
     }
 }
 
-/// Packs notes into as few frames as hold them.
-pub(super) fn pack(notes: &[Note]) -> Result<Vec<Parcel>, WireError> {
+/// Packs notes of one sender for one recipient into as few frames as hold them.
+pub(super) fn pack(notes: &[Note], is_compact: bool) -> Result<Vec<Parcel>, WireError> {
     let payload_max = usize::try_from(Limits::SMALL.payload_bytes_max).unwrap_or(usize::MAX);
-    let (mut parcels, mut payload, mut count) = (Vec::new(), Vec::new(), 0_u32);
+    let Some(Note { from, to, .. }) = notes.first() else {
+        return Ok(Vec::new());
+    };
+    let (mut parcels, mut payload, mut count) = (Vec::new(), Vec::with_capacity(256), 0_u32);
     let seal = |payload: Vec<u8>, notes: u32| {
-        Parcel::new(Kind::EntryNote, &Head { notes }, Bytes::from(payload))
+        if !is_compact {
+            return Parcel::new(Kind::EntryNote, &Head { notes }, payload.into());
+        }
+        let [from, to] = [from, to].map(|it| it.boot.to_u128().to_le_bytes());
+        let header = [&COMPACT[..], &notes.to_le_bytes(), &from, &to].concat();
+        Ok(Parcel {
+            kind: Kind::EntryNote,
+            header: header.into(),
+            payload: payload.into(),
+        })
     };
     for note in notes {
-        let bytes =
-            rmp_serde::to_vec_named(note).map_err(|error| header_error(error.to_string()))?;
-        let is_full = payload.len().saturating_add(bytes.len()) > payload_max || count == NOTES_MAX;
-        if is_full && count > 0 {
-            parcels.push(seal(std::mem::take(&mut payload), count)?);
+        let start = payload.len();
+        let encoded = match is_compact {
+            true => rmp_serde::encode::write(&mut payload, &(note.slot, &note.message)),
+            false => rmp_serde::encode::write_named(&mut payload, note),
+        };
+        encoded.map_err(|error| header_error(error.to_string()))?;
+        if count > 0 && (payload.len() > payload_max || count == NOTES_MAX) {
+            let next = payload.split_off(start);
+            parcels.push(seal(std::mem::replace(&mut payload, next), count)?);
             count = 0;
         }
-        payload.extend_from_slice(&bytes);
         count += 1;
     }
-    if count > 0 {
-        parcels.push(seal(payload, count)?);
-    }
+    parcels.push(seal(payload, count)?);
     Ok(parcels)
 }
 
-/// The notes of a frame that this peer sent, if it may say them.
-pub(super) fn unpack(peer: NodeId, parcel: &Parcel) -> Result<Vec<Note>, WireError> {
-    let head: Head = parcel.header()?;
-    if head.notes > NOTES_MAX {
+/// Reads a compact header: the number of notes, and the sender's and the recipient's boot id.
+fn read_compact(header: &[u8]) -> Option<(u32, [BootId; 2])> {
+    let mut header = header.strip_prefix(&COMPACT)?;
+    let notes = header.try_get_u32_le().ok()?;
+    let mut boot = || header.try_get_u128_le().ok().map(BootId::from_u128);
+    Some((notes, [boot()?, boot()?]))
+}
+
+/// Unpacks a frame that `peer` sent to node `me`, and checks that every note is the peer's own.
+pub(super) fn unpack(peer: NodeId, me: NodeId, parcel: &Parcel) -> Result<Vec<Note>, WireError> {
+    let (count, boots) = match read_compact(&parcel.header) {
+        Some((count, boots)) => (count, Some(boots)),
+        None => (parcel.header::<Head>()?.notes, None),
+    };
+    if count > NOTES_MAX {
         return Err(header_error(format!(
-            "{} replication messages in one frame",
-            head.notes
+            "{count} replication messages in one frame"
         )));
     }
     let mut from = rmp_serde::Deserializer::new(Cursor::new(&*parcel.payload));
     let mut notes = Vec::new();
-    for _ in 0..head.notes {
-        let note = Note::deserialize(&mut from).map_err(|error| header_error(error.to_string()))?;
+    for _ in 0..count {
+        let note = match boots {
+            Some([sender, recipient]) => {
+                Deserialize::deserialize(&mut from).map(|(slot, message)| Note {
+                    slot,
+                    from: Incarnation {
+                        node: peer,
+                        boot: sender,
+                    },
+                    to: Incarnation {
+                        node: me,
+                        boot: recipient,
+                    },
+                    message,
+                })
+            }
+            None => Note::deserialize(&mut from),
+        };
+        let note = note.map_err(|error| header_error(error.to_string()))?;
         if note.from.node != peer || note.slot >= SLOT_COUNT {
             return Err(header_error(format!(
                 "a replication message for slot {} that claims to be from node {}",
@@ -100,7 +157,6 @@ mod tests {
     use std::sync::Arc;
 
     use proptest::prelude::*;
-    use ultrakv_actors::BootId;
     use ultrakv_cache::EntryClass;
     use ultrakv_cluster_protocol::Epoch;
     use ultrakv_cluster_protocol::replica::{CopyEntry, Key, Seq, Version};
@@ -108,6 +164,7 @@ mod tests {
     use super::*;
 
     const PEER: NodeId = NodeId::from_u128(7);
+    const ME: NodeId = NodeId::from_u128(8);
 
     fn note(slot: u16, bytes: usize) -> Note {
         let life = |node| Incarnation {
@@ -127,7 +184,7 @@ mod tests {
         Note {
             slot,
             from: life(PEER),
-            to: life(NodeId::from_u128(8)),
+            to: life(ME),
             message: Message::Chunk {
                 epoch: Epoch(3),
                 ask: 4,
@@ -142,47 +199,52 @@ mod tests {
     fn messages_keep_their_golden_bytes() {
         crate::golden::check::<Head>("entry.note.head", rmp_serde::to_vec_named);
         crate::golden::check::<Note>("entry.note", rmp_serde::to_vec_named);
+        crate::golden::check::<Message>("entry.note.compact", rmp_serde::to_vec);
+        let frame = pack(&[note(1, 2)], true).unwrap().remove(0);
+        crate::golden::check_bytes("entry.note.frame", &[frame.header, frame.payload].concat());
     }
 
     #[test]
     fn notes_arrive_as_they_were_said_in_frames_that_fit_a_small_lane() {
         let notes: Vec<_> = (0..9).map(|slot| note(slot, 1 << 20)).collect();
-        let parcels = pack(&notes).unwrap();
-        assert_eq!(parcels.len(), 3);
-        let frame_max = usize::try_from(Limits::SMALL.payload_bytes_max).unwrap();
-        assert!(
-            parcels
+        for is_compact in [false, true] {
+            let parcels = pack(&notes, is_compact).unwrap();
+            assert_eq!(parcels.len(), 3);
+            let frame_max = usize::try_from(Limits::SMALL.payload_bytes_max).unwrap();
+            assert!(
+                parcels
+                    .iter()
+                    .all(|parcel| parcel.payload.len() <= frame_max)
+            );
+            let arrived = parcels
                 .iter()
-                .all(|parcel| parcel.payload.len() <= frame_max)
-        );
-        let arrived = parcels
-            .iter()
-            .flat_map(|parcel| unpack(PEER, parcel).unwrap());
-        assert_eq!(arrived.collect::<Vec<_>>(), notes);
-        assert!(pack(&[]).unwrap().is_empty());
+                .flat_map(|parcel| unpack(PEER, ME, parcel).unwrap());
+            assert_eq!(arrived.collect::<Vec<_>>(), notes);
+            assert!(pack(&[], is_compact).unwrap().is_empty());
+        }
     }
 
     #[test]
     fn nobody_speaks_for_another_or_of_what_is_no_slot() {
-        let parcel = pack(&[note(1, 1)]).unwrap().remove(0);
-        assert!(unpack(PEER, &parcel).is_ok());
-        assert!(unpack(NodeId::from_u128(8), &parcel).is_err());
-        let beyond = pack(&[note(SLOT_COUNT, 1)]).unwrap().remove(0);
-        assert!(unpack(PEER, &beyond).is_err());
+        let parcel = pack(&[note(1, 1)], false).unwrap().remove(0);
+        assert!(unpack(PEER, ME, &parcel).is_ok());
+        assert!(unpack(ME, ME, &parcel).is_err());
+        let beyond = pack(&[note(SLOT_COUNT, 1)], true).unwrap().remove(0);
+        assert!(unpack(PEER, ME, &beyond).is_err());
     }
 
     proptest! {
         #[test]
         fn damaged_notes_are_refused_or_read_and_nothing_else(
-            at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>(), notes in any::<u32>(),
+            at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>(), is_compact in any::<bool>(),
         ) {
-            let whole = pack(&[note(1, 30), note(2, 300)]).unwrap().remove(0);
+            let whole = pack(&[note(1, 30), note(2, 300)], is_compact).unwrap().remove(0);
             let mut payload = whole.payload.to_vec();
             let index = at.index(payload.len());
             if cut { payload.truncate(index) } else { payload[index] = byte }
-            let damaged = Parcel::new(Kind::EntryNote, &Head { notes: notes % 5 }, payload.clone().into()).unwrap();
-            let read = unpack(PEER, &damaged);
-            prop_assert!(!(cut && notes % 5 >= 2 && read.is_ok()));
+            let damaged = Parcel { payload: payload.into(), ..whole };
+            let read = unpack(PEER, ME, &damaged);
+            prop_assert!(!(cut && read.is_ok()));
         }
     }
 }

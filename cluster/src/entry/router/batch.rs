@@ -180,7 +180,7 @@ impl EntryRouter {
         let sent = self.inner.shared.ask_window(calls, self.ack, deadline);
         let mut late = pin!(tokio::time::sleep(self.inner.clock.remaining(deadline)));
         for (call, receiver) in sent {
-            let Some(receiver) = receiver else {
+            let Ok(receiver) = receiver else {
                 again.push(call);
                 continue;
             };

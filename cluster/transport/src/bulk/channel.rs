@@ -144,6 +144,10 @@ impl Channel {
         self.io.ended().await;
     }
 
+    pub(super) fn into_parts(self) -> (Io, Decoder) {
+        (self.io, self.decoder)
+    }
+
     pub(super) fn is_quiet(&self) -> bool {
         self.decoder.pending_bytes() == 0 && self.io.is_quiet()
     }

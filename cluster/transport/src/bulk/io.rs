@@ -128,6 +128,17 @@ impl Io {
         }
     }
 
+    /// Registers the socket with the current runtime, so that its threads are the ones that wake for it.
+    pub(super) fn move_to_current_runtime(&mut self) -> io::Result<()> {
+        let socket = match self {
+            Self::Plain(socket) => socket,
+            Self::Tls(stream) => stream.get_mut().0,
+        };
+        let duplicate = SockRef::from(&*socket).try_clone()?;
+        *socket = TcpStream::from_std(duplicate.into())?;
+        Ok(())
+    }
+
     /// Whether a connection that should be quiet is: nothing to read, and not ended.
     pub(super) fn is_quiet(&self) -> bool {
         let mut byte = [0];

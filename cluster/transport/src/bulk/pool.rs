@@ -308,7 +308,7 @@ impl Exchange {
 }
 
 /// Tries a node's addresses one after the other.
-async fn dial(shared: &Arc<Shared>, node: NodeId) -> Result<Channel, String> {
+pub(super) async fn dial(shared: &Arc<Shared>, node: NodeId) -> Result<Channel, String> {
     let mut reason = "no address is known".to_owned();
     for address in shared.book.addresses(node) {
         let limit = shared.limits.handshake_within;

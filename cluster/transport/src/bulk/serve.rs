@@ -8,9 +8,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use ultrakv_wire::NodeId;
-use ultrakv_wire::frame::{Kind, WireError};
+use ultrakv_wire::frame::{Envelope, Kind, WireError};
 
 use super::channel::{Channel, Fault, encode, open};
+use super::link::{self, LinkRequest};
 use super::{BulkLimits, Shared, io};
 use crate::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::hello::{Hello, refusal, refused, refused_frame};
@@ -29,7 +30,7 @@ pub(super) struct Inbound {
     held: Mutex<BTreeMap<NodeId, usize>>,
     /// How many requests are being answered.
     answering: watch::Sender<usize>,
-    ended: watch::Sender<bool>,
+    pub(super) ended: watch::Sender<bool>,
 }
 
 impl Inbound {
@@ -82,16 +83,16 @@ impl Inbound {
 }
 
 /// Counts a request while it is answered.
-struct Answering<'a>(&'a watch::Sender<usize>);
+pub(super) struct Answering(watch::Sender<usize>);
 
-impl<'a> Answering<'a> {
-    fn begin(count: &'a watch::Sender<usize>) -> Self {
-        count.send_modify(|count| *count += 1);
-        Self(count)
+impl Answering {
+    pub(super) fn begin(inbound: &Inbound) -> Self {
+        inbound.answering.send_modify(|count| *count += 1);
+        Self(inbound.answering.clone())
     }
 }
 
-impl Drop for Answering<'_> {
+impl Drop for Answering {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
@@ -297,7 +298,15 @@ async fn serve(
             }
             Err(_) => return shared.meters.frame_refused("lane_slow"),
         };
-        if !one(shared, &mut channel, node, frame, held).await {
+        let (envelope, ask) = open(frame);
+        if LinkRequest::is_accepted(shared, &ask) {
+            if reply(shared, &mut channel, envelope.request, Ok(ask)).await {
+                let link = link::run(Arc::clone(shared), channel, node, stop);
+                drop(ultrakv_actors::entry_runtime().spawn(link).await);
+            }
+            return;
+        }
+        if !one(shared, &mut channel, node, envelope, ask, held).await {
             drop(timeout(shared.limits.handshake_within, channel.end()).await);
             return;
         }
@@ -309,11 +318,11 @@ async fn one(
     shared: &Arc<Shared>,
     channel: &mut Channel,
     node: NodeId,
-    frame: ultrakv_wire::frame::Frame,
+    envelope: Envelope,
+    ask: Parcel,
     _held: Option<OwnedSemaphorePermit>,
 ) -> bool {
-    let _answering = Answering::begin(&shared.inbound.answering);
-    let (envelope, ask) = open(frame);
+    let _answering = Answering::begin(&shared.inbound);
     shared.meters.bytes_in.increment(count(ask.len_bytes()));
     if envelope.node != node {
         shared.meters.frame_refused("lane_wrong_node");

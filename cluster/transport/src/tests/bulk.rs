@@ -9,6 +9,7 @@ use futures::future::join_all;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use ultrakv_actors::clock::Clock;
@@ -24,17 +25,18 @@ use crate::hello::Hello;
 use crate::peer::{Caller as _, Parcel, PeerError, Refused};
 use crate::{BulkLane, BulkLimits, BulkPlan, BulkSecurity};
 
-struct Node {
-    id: NodeId,
-    lane: BulkLane,
+pub(super) struct Node {
+    pub(super) id: NodeId,
+    pub(super) lane: BulkLane,
+    pub(super) taken: UnboundedReceiver<(NodeId, Parcel)>,
     book: Arc<TestAddresses>,
-    responder: Arc<ScriptedResponder>,
-    clock: Clock,
+    pub(super) responder: Arc<ScriptedResponder>,
+    pub(super) clock: Clock,
 }
 
 impl Node {
     fn start(security: BulkSecurity, node: u128, limits: BulkLimits, bind: &str) -> Self {
-        let (responder, _) = ScriptedResponder::new();
+        let (responder, taken) = ScriptedResponder::new();
         let (book, clock) = (Arc::new(TestAddresses::default()), Clock::machine());
         let plan = BulkPlan {
             security,
@@ -51,6 +53,7 @@ impl Node {
         Self {
             id: id(node),
             lane: lane.unwrap(),
+            taken,
             book,
             responder,
             clock,
@@ -62,7 +65,7 @@ impl Node {
         self.book.0.lock().insert(other.id, vec![address]);
     }
 
-    fn soon(&self) -> Deadline {
+    pub(super) fn soon(&self) -> Deadline {
         self.clock.deadline(WAIT)
     }
 
@@ -98,7 +101,7 @@ fn plain(node: u128) -> BulkSecurity {
 }
 
 /// Two nodes; the second is asked.
-fn pair(limits: BulkLimits) -> (Ca, Node, Node) {
+pub(super) fn pair(limits: BulkLimits) -> (Ca, Node, Node) {
     let ca = Ca::new("blue");
     let one = Node::start(tls(&ca, 1), 1, limits, ANY_PORT);
     let two = Node::start(tls(&ca, 2), 2, limits, ANY_PORT);
@@ -106,7 +109,7 @@ fn pair(limits: BulkLimits) -> (Ca, Node, Node) {
     (ca, one, two)
 }
 
-fn code(error: PeerError) -> String {
+pub(super) fn code(error: PeerError) -> String {
     match error {
         PeerError::Refused { refused, .. } => {
             assert!(!refused.hint.is_empty() && !refused.message.is_empty());

@@ -13,6 +13,7 @@ use crate::trace::{self, Origin};
 #[test]
 fn messages_keep_their_golden_bytes() {
     check::<Hello>("hello", to_vec_named);
+    check::<crate::bulk::link::LinkRequest>("link", to_vec_named);
     check::<Refused>("refusal", to_vec_named);
 }
 

@@ -26,11 +26,11 @@ mod value;
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicI64;
-use std::sync::{Arc, LazyLock, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::{Deadline, Stopwatch};
@@ -47,17 +47,6 @@ use crate::KvState;
 use crate::store::{self, Store};
 
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
-
-/// Threads for small commands, on half of the cores. Waking another thread costs more than such a command, so few busy threads are
-/// faster than many that sleep. They last as long as the process, since commands start timers of the shards.
-static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut builder = Builder::new_multi_thread();
-    builder
-        .worker_threads(cores.div_ceil(2))
-        .thread_name("resp");
-    builder.enable_all().build().ok()
-});
 
 /// A reply, or the error reply that ended a command early.
 type Outcome<T = Reply> = Result<T, Reply>;
@@ -157,9 +146,7 @@ impl RespProtocol {
         if services.any(|it| it.resp_values.as_deref() == Some("blocks")) {
             return Handle::current();
         }
-        RUNTIME
-            .as_ref()
-            .map_or_else(Handle::current, |it| it.handle().clone())
+        ultrakv_actors::entry_runtime()
     }
 }
 

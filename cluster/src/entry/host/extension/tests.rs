@@ -7,8 +7,11 @@ use ultrakv_actors::{Clock, Node, NodePlan};
 use ultrakv_cache::{Budget, EntryClass, SLOT_COUNT, Shard, ShardConfig};
 use ultrakv_cluster_protocol::replica::{Delay, Haste, Key, OnlyIf, Op, Proposal};
 
+use ultrakv_wire::NodeId;
+
 use super::super::{EntryHost, HostLinks, HostPlan, Proposer, Tenured};
 use super::*;
+use crate::entry::EntryAck;
 use crate::network::dispatch::NoPeers;
 
 type Act = Box<dyn FnOnce() + Send>;
@@ -147,14 +150,12 @@ impl Rig {
             },
             op: Op::Get,
         };
-        let told = ExtensionMsg::Ask {
-            slot,
-            request,
+        let told = ExtensionMsg::Window(window::Window {
+            requests: vec![(slot, request, reply)],
             ack: EntryAck::All,
             deadline: self.clock.deadline(Duration::from_secs(60)),
             is_for_a_client: false,
-            reply,
-        };
+        });
         let permit = self.host.shared().ports[0].request(0).unwrap();
         self.turn(vec![GuestMessage {
             body: Box::new(told),

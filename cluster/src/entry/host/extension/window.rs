@@ -1,9 +1,9 @@
-//! Admits requests from the mailbox. Those of a pipeline window reach each shard in one message, under one permit.
+//! Submits and admits entry requests. Those of a pipeline window reach each shard in one message, under one permit.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::oneshot::{self, Receiver, Sender};
-use ultrakv_actors::{Deadline, GuestPermit};
+use ultrakv_actors::{Deadline, GuestPermit, RequestError};
 use ultrakv_cache::Now;
 use ultrakv_cluster_protocol::replica::{Answer, Delay, Op, Refusal, Request};
 use ultrakv_cluster_transport::trace;
@@ -14,22 +14,23 @@ use crate::entry::host::Shared;
 
 /// One shard's part of a window.
 pub(in crate::entry::host) struct Window {
-    requests: Vec<(u16, Request, Sender<Answer>)>,
-    ack: EntryAck,
-    deadline: Deadline,
-    is_for_a_client: bool,
+    pub(super) requests: Vec<(u16, Request, Sender<Answer>)>,
+    pub(super) ack: EntryAck,
+    pub(super) deadline: Deadline,
+    pub(super) is_for_a_client: bool,
 }
 
 impl Shared {
-    /// Submits requests, each with its slot and the caller's tag. Returns each tag with the receiver of its answer, or with `None`
-    /// if the request was not submitted.
+    /// Submits requests, each with its slot and the caller's tag. Returns each tag with the receiver of its answer, or with the
+    /// reason why the request was not submitted.
     pub(in crate::entry) fn ask_window<T>(
         &self,
         mut calls: Vec<(u16, Request, T)>,
         ack: EntryAck,
         deadline: Deadline,
-    ) -> Vec<(T, Option<Receiver<Answer>>)> {
+    ) -> Vec<(T, Result<Receiver<Answer>, RequestError>)> {
         let mut sent = Vec::with_capacity(calls.len());
+        // The sender's metadata is behind then. It retries, and then refuses the write itself.
         let lacks_log = ack == EntryAck::Disk && self.log.get().is_none();
         while let Some(shard) = calls.first().map(|call| self.shard_of(call.0)) {
             let (first, mut bytes) = (sent.len(), 0_usize);
@@ -39,7 +40,7 @@ impl Shared {
                 let (reply, answer) = oneshot::channel();
                 bytes = bytes.saturating_add(request.op.payload_bytes());
                 requests.push((slot, request, reply));
-                sent.push((tag, Some(answer)));
+                sent.push((tag, Ok(answer)));
             }
             let message = Box::new(ExtensionMsg::Window(Window {
                 requests,
@@ -48,13 +49,16 @@ impl Shared {
                 is_for_a_client: trace::is_for_a_client(),
             }));
             let port = shard.and_then(|shard| self.ports.get(shard));
-            let is_sent = port.filter(|_| !lacks_log).is_some_and(|port| {
-                let permit = port.request(u64::try_from(bytes).unwrap_or(u64::MAX));
-                permit.and_then(|it| port.try_send(it, message)).is_ok()
-            });
-            if !is_sent {
+            let submitted = match port.filter(|_| !lacks_log) {
+                None => Err(RequestError::Stopped),
+                Some(_) if deadline.passed(self.links.clock.now()) => Err(RequestError::Deadline),
+                Some(port) => port
+                    .request(u64::try_from(bytes).unwrap_or(u64::MAX))
+                    .and_then(|permit| port.run_or_send(permit, message)),
+            };
+            if let Err(error) = submitted {
                 for (_, answer) in sent.iter_mut().skip(first) {
-                    *answer = None;
+                    *answer = Err(error);
                 }
             }
         }
@@ -64,7 +68,7 @@ impl Shared {
 
 impl ShardExtension {
     /// Takes a question up, unless it is answered already.
-    pub(super) fn admit(
+    fn admit(
         &mut self,
         (mut request, deadline): (Request, Deadline),
         reply: Sender<Answer>,
